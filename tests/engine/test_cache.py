@@ -149,6 +149,18 @@ async def test_a_record_that_other_engines_change_is_loaded_each_time_for_a_whil
     assert not bed.store.loaded
 
 
+async def test_a_claim_makes_an_execution_cacheable_again(beds):
+    bed, other = beds
+    claim = await bed.start()
+    await other.renew(claim)
+    await bed.delay(claim, 0)  # a conflict, as in the test above
+    bed.engine.cache.add((await bed.store.load([key_for(Execution, claim.execution_id)])).rows)
+    claim = await bed.claim(claim.execution_id)
+    bed.store.loaded.clear()
+    await bed.execute(step_of(claim))
+    assert not bed.store.loaded
+
+
 async def test_a_query_that_finds_a_newer_record_tells_it(beds):
     bed, other = beds
     claim = await bed.start()

@@ -107,6 +107,9 @@ class RecordCache:
                     continue
                 self._drop(key)
             self._records[key] = version, record
+            if self._shared and type(record) is Execution:
+                # It was loaded for a claim, after which its worker is again the usual writer.
+                self._shared.pop(key, None)
         self._evict()
 
     def _evict(self) -> None:
