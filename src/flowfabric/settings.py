@@ -9,7 +9,6 @@ processes, and rejects unknown keys.
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -20,6 +19,7 @@ import msgspec
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import InvalidInput
 from flowfabric.util import constants
+from flowfabric.util.spelling import similar_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, MutableMapping
@@ -712,7 +712,7 @@ def read_file(path: Path | None) -> dict[str, str]:
     known = {setting.name for setting in EVERYTHING}
     unknown = sorted(file.keys() - known)
     if unknown:
-        similar = difflib.get_close_matches(unknown[0], known, n=1)
+        similar = similar_names(unknown[0], known)
         hint = f"; did you mean {similar[0]}?" if similar else "; see docs/reference/configuration.md"
         raise InvalidInput(field=f"config {path}", value=unknown[0], rule=f"a setting that exists{hint}")
     for name, value in file.items():
@@ -756,7 +756,7 @@ def unread_variables(environment: Mapping[str, str]) -> dict[str, str]:
         if name in REPLACED:
             advice[name] = REPLACED[name]
         elif name.startswith("FF_") and name not in known:
-            similar = difflib.get_close_matches(name, known, n=1)
+            similar = similar_names(name, known)
             advice[name] = f"Did you mean {similar[0]}?" if similar else "There is no such setting."
     return advice
 

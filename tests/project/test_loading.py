@@ -67,6 +67,12 @@ def test_submitting_loads_no_worker_no_other_store_and_nothing_for_schedules() -
 
 
 @pytest.mark.subprocess
+def test_a_worker_loads_nothing_for_processes_transactions_or_error_messages() -> None:
+    loaded = loaded_by("import flowfabric.cli.verbs.worker, flowfabric.stores.sqlite")
+    assert loaded & {"multiprocessing", "sqlite3", "ctypes", "difflib", "html"} == set()
+
+
+@pytest.mark.subprocess
 def test_help_loads_nothing_but_the_command_line() -> None:
     loaded = loaded_by(HELP)
     own = {name for name in loaded if name.startswith("flowfabric") and not name.startswith("flowfabric.cli")}

@@ -9,6 +9,7 @@ piped.
 from __future__ import annotations
 
 import gc
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -17,7 +18,7 @@ from flowfabric.cli.parser import parse_arguments
 from flowfabric.cli.reference import render_cli_reference
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 __all__ = ["main", "render_cli_reference"]
 
@@ -28,19 +29,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     Args:
         argv: the arguments after ``flowfabric``. Defaults to ``sys.argv[1:]``.
     """
+    loading = _loading_permanently if argv is None else nullcontext
     try:
-        arguments = parse_arguments(argv)
+        with loading():
+            arguments = parse_arguments(argv)
     except SystemExit as stop:
         return int(stop.code or 0)
     arguments.owns_process = argv is None
     module, _, name = arguments.implementation.partition(":")
 
     def run_verb() -> int:
-        verb = getattr(import_module(module), name)
-        # If argv is None, this process runs only the command line, so it is safe to exempt the loaded modules
-        # from garbage collection.
-        if arguments.owns_process:
-            gc.freeze()
+        with loading():
+            verb = getattr(import_module(module), name)
         code = verb(arguments)
         if isinstance(code, int):
             return code
@@ -49,3 +49,19 @@ def main(argv: Sequence[str] | None = None) -> int:
         return int(run(code))
 
     return run_guarded(run_verb)
+
+
+@contextmanager
+def _loading_permanently() -> Iterator[None]:
+    """Run a block without garbage collections, and exempt its objects from later ones.
+
+    That is safe only in a process that runs nothing but the command line.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        if was_enabled:
+            gc.enable()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import copy
 import sys
+from functools import cache
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from flowfabric.cli import values
@@ -142,6 +143,7 @@ class _ActionHelp(argparse.Action):
         raise SystemExit(0)
 
 
+@cache
 def common_options() -> argparse.ArgumentParser:
     """Build the global options, which may precede or follow the subcommand."""
     common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)

@@ -222,7 +222,7 @@ _AMBIGUOUS: Final = re.compile(
     rf"{_SEGMENT_END}(?=\\*> )|\[\d+\] (?=\\*(?:{_SUFFIX})\Z)|\A(?=\\*(?:{_ORDER}|{INTERRUPTION_NAME})\Z)"
 )
 """The places in a user's name at which a backslash keeps it from reading as one of the engine's."""
-_ESCAPED: Final = re.compile(rf"({_AMBIGUOUS.pattern})\\")
+_ESCAPED: Final = rf"({_AMBIGUOUS.pattern})\\"  # Few processes need it, so it is compiled on first use.
 _SEPARATOR: Final = re.compile(rf"{_SEGMENT_END}> ")
 _ATTACHMENT: Final = re.compile(rf"(.*)\[(\d+)\]( (?:{_SUFFIX}))", re.DOTALL)
 _ORDER_NAME: Final = re.compile(_ORDER)
@@ -308,7 +308,7 @@ def _with_backslash(place: re.Match[str]) -> str:
 
 def unescape(name: str) -> str:
     """Return a journal name, or a part of one, as the user has written it."""
-    return " > ".join(_ESCAPED.sub(r"\1", part) for part in parts_of(name)) if "\\" in name else name
+    return " > ".join(re.sub(_ESCAPED, r"\1", part) for part in parts_of(name)) if "\\" in name else name
 
 
 def is_digest(name: str) -> bool:

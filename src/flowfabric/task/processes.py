@@ -32,7 +32,7 @@ from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.threads import run_in_thread
-from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of, summary
+from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
 
 if TYPE_CHECKING:
     from logging import LogRecord
@@ -51,10 +51,6 @@ EXIT_S: Final = 5.0
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
-
-
-class RemoteTraceback(Exception):
-    """The traceback of an exception from another process, attached as its innermost cause."""
 
 
 @dataclass(frozen=True)

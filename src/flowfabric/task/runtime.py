@@ -79,7 +79,7 @@ class Runtime:
         run: the handler's asyncio tasks and threads.
         deployment: the code that runs the handler.
         submissions: the builder of the commands that submit other executions.
-        processes: the worker's process pool.
+        processes: a function that returns the worker's process pool.
 
     Attributes:
         tags: the execution's tags, including those that this run has set.
@@ -102,7 +102,7 @@ class Runtime:
         run: BranchingRun,
         deployment: Deployment,
         submissions: Submissions,
-        processes: ProcessPool,
+        processes: Callable[[], ProcessPool],
     ) -> None:
         claim = leased.lease.claim
         self.leased, self.run, self.root = leased, run, run.root

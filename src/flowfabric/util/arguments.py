@@ -5,7 +5,6 @@ Each error names the argument, its value, and the values that are accepted.
 
 from __future__ import annotations
 
-import difflib
 import math
 from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta
@@ -14,6 +13,7 @@ from typing import Any
 import msgspec
 
 from flowfabric.errors import InvalidInput
+from flowfabric.util.spelling import similar_names
 
 SHOWN_CHARS = 64
 
@@ -129,7 +129,7 @@ def require_known(options: Collection[str], known: Collection[str]) -> None:
     """
     for name in options:
         if name not in known:
-            near = difflib.get_close_matches(name, known, 1, 0.5)
+            near = similar_names(name, known, 0.5)
             advice = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(sorted(known))}"
             raise TypeError(f"there is no option {name!r}; {advice}")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import re
 from bisect import bisect_left
 from functools import lru_cache
@@ -62,6 +61,8 @@ def readings(text: str) -> Iterator[Reading]:
 @lru_cache(maxsize=256)
 def _character(escape: str) -> str:
     if escape[0] == "&":
+        import html  # noqa: PLC0415 - its table of entities is large, and rarely needed
+
         return html.unescape(escape)[:1] or " "
     if escape[0] == "%" or escape.count("x") > 1:
         return bytes.fromhex(escape.replace("%", "").replace("\\x", "")).decode(errors="replace")[0]

@@ -36,7 +36,7 @@ from flowfabric.worker.failures import FINAL, category_of, describe, printable, 
 from flowfabric.worker.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
@@ -57,7 +57,7 @@ class WorkerContext(NamedTuple):
     """The objects and settings that all runs on one worker share."""
 
     providers: Providers
-    processes: ProcessPool
+    processes: Callable[[], ProcessPool]
     submissions: Submissions
     release: str
     tracing: StepTracing | None

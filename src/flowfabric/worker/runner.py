@@ -24,7 +24,6 @@ from flowfabric.reruns import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
-from flowfabric.task.processes import ProcessPool
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.invocation import Invocation, WorkerContext, with_named_input
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.handlers.dependencies import Dependency
     from flowfabric.task.leases.outages import Outage
+    from flowfabric.task.processes import ProcessPool
     from flowfabric.worker.slots import Slot
 
 log = logging.getLogger("flowfabric.worker")
@@ -105,15 +105,24 @@ class Runner:
         self._outage = outage
         self._instance_id = instance_id
         self._tracing = tracing
+        self._pool: ProcessPool | None = None
+        self._pool_limits = processes, max_process_runs
         self._worker = WorkerContext(
             Providers({} if dependency_overrides is None else dependency_overrides, dependencies),
-            ProcessPool(processes, max_process_runs),
+            self._process_pool,
             Submissions(handlers, namespace, dict if tracing is None else tracing.carried, self._carried),
             release,
             tracing,
             store_logs,
             log_policy or LogPolicy(handlers.values()),
         )
+
+    def _process_pool(self) -> ProcessPool:
+        if self._pool is None:
+            from flowfabric.task.processes import ProcessPool  # noqa: PLC0415 - imports multiprocessing
+
+            self._pool = ProcessPool(*self._pool_limits)
+        return self._pool
 
     async def start(self) -> None:
         """Install FlowFabric's asyncio hooks, and check that they work."""
@@ -142,7 +151,8 @@ class Runner:
         self.cache.close()
         if self._engine.codecs is not None:
             self._engine.codecs.workers.discard(self._instance_id)
-        self._worker.processes.close()
+        if self._pool is not None:
+            self._pool.close()
         stop_capture(self)
         if self._hooks is not None and self.loop is not None:
             self._hooks = None

@@ -35,7 +35,6 @@ from flowfabric.stores.sqlite import queues, records
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
 from flowfabric.stores.sqlite.preflight import OpenFile, Settings
 from flowfabric.stores.sqlite.schema import MIGRATIONS
-from flowfabric.stores.sqlite.transactions import BorrowedFile, borrowed_file
 from flowfabric.stores.tables import writes_of
 
 if TYPE_CHECKING:
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Commit, Durability
     from flowfabric.stores.sqlite.driver import Connection, Driver
+    from flowfabric.stores.sqlite.transactions import BorrowedFile
 
 R = TypeVar("R")
 
@@ -383,6 +383,8 @@ class SqliteStore(PackedLog):
 
         Return None if the type of the connection is not supported.
         """
+        from flowfabric.stores.sqlite.transactions import borrowed_file  # noqa: PLC0415 - imports sqlite3
+
         return borrowed_file(connection, self.path, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:

@@ -328,7 +328,7 @@ async def call_in_process(
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key[0] if is_step else None)
-    answer = await runtime.processes.call(function, timeout_ms, in_trace, carried, on_log)
+    answer = await runtime.processes().call(function, timeout_ms, in_trace, carried, on_log)
     await journal.record_sleep(
         attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS)),
         Role.PROCESS,

@@ -23,6 +23,10 @@ SUMMARY_CHARS_MAX: Final = 1_000
 FAILURE_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 2
 
 
+class RemoteTraceback(Exception):
+    """The traceback of an exception from another process, attached as its innermost cause."""
+
+
 class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An exception as stored in the journal.
 

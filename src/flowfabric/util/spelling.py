@@ -1,0 +1,15 @@
+"""Suggestions for mistyped names."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+def similar_names(name: str, known: Iterable[str], similarity_min: float = 0.6) -> list[str]:
+    """Return a list of the known name that is most like ``name``, or an empty list if none is close."""
+    import difflib  # noqa: PLC0415 - only error messages need it
+
+    return difflib.get_close_matches(name, known, 1, similarity_min)
