@@ -96,6 +96,7 @@ def test_a_quoted_credential_is_masked_whatever_it_contains(value):
         "Unexpected token: END_OF_FILE",
         "no such secret: prod/db-main",
         "pwd: /srv/app",
+        "GET /issue?key=PROJ-123 gave 404",
         "['password', 'address1']",
         "{'password': ['min_length']}",
         '{"password": "zu kurz"}',

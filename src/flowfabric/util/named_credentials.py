@@ -89,6 +89,8 @@ def named_credentials(text: str, *, only_certain: bool = False) -> Iterator[tupl
 def _is_certain(name: str, notation: str, before: str, value: str) -> bool:
     if name.lower() == "authorization":  # It is also the code of a card payment.
         return False
+    if name.lower() == "key":  # It also names an issue or an object.
+        return len(value) >= 2 * CREDENTIAL_CHARS_MIN
     if notation in ("query", "keyword", "option") or name.lower().endswith(("-key", "-token")):
         return True
     is_single_string = _regex(r"""[:=][ +]?b?['"]$""").search(before) is not None
