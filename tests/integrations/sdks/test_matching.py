@@ -80,7 +80,9 @@ async def test_an_effect_is_not_repeated_at_another_address(two_runs, other):
 
 
 @both
-@pytest.mark.parametrize("form", ["POST /search {}", "GET /search?q={}", "GET /search?key={}"])
+@pytest.mark.parametrize(
+    "form", ["POST /search {}", "GET /search?q={}", "GET /search?key={}", "GET /search?license_key={}"]
+)
 async def test_requests_to_one_address_are_never_swapped(two_runs, form, stream):
     requests = [form.format("a"), form.format("b")]
     assert "same order" in await two_runs(requests, requests[::-1], stream=stream)

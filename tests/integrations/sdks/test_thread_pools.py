@@ -57,6 +57,11 @@ def two_runs(ff, sim, monkeypatch):
     return run
 
 
+class Token(httpx.Auth):
+    def __init__(self, token):
+        self.token = token
+
+
 def bearer(name, **options):
     return {"headers": {"authorization": f"Bearer {KEY}{name}"}} | options
 
@@ -74,8 +79,9 @@ def bearer(name, **options):
         lambda name: {"auth": (name, "password")},
         lambda name: {"auth": ("api", f"{KEY}{name}")},
         lambda name: {"url": f"http://{name}:password@site.test/"},
+        lambda name: {"auth": Token(f"{KEY}{name}")},
     ],
-    ids=["bearer", "account", "idempotency", "cookie", "token", "api_key", "user", "basic key", "address"],
+    ids=["bearer", "account", "idempotency", "cookie", "token", "api_key", "user", "basic", "url", "object"],
 )
 async def test_requests_that_differ_only_in_their_sender_keep_their_responses(two_runs, of, stream):
     assert await two_runs([*map(of, "aba")], [*map(of, "baac")], stream=stream) == [2, 1, 3, 4]

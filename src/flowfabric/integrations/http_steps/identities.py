@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from flowfabric.integrations.http_steps.credentials import (
-    AMBIGUOUS_PARAMETERS,
     ROUTING_COOKIES,
     basic_login,
     cookies_of,
@@ -34,15 +33,17 @@ _INCIDENTAL_HEADERS: Final = re.compile(
     r"|(?:x-stainless|x-b3|x-datadog|amz-sdk)-.*|newrelic|x-amz-content-sha256|x-cloud-trace-context"
     r"|(?:.*-)?(?:request-id|correlation-id|trace|trace-id|nonce|signature)|(?:x-amz-|x-ms-|x-)?(?:date|timestamp)"
 )
-"""The headers that describe one transmission. One that is missing here can only hold a re-run back."""
+"""The headers that describe one transmission. With another such header, a re-run finds no response."""
 _INCIDENTAL_VALUES: Final = re.compile(r"\Astainless-python-retry-.*|/\w+/[\w/-]+/aws4_request,.*")
 _SELECTING_NAME: Final = re.compile(
     r"\b(?:account|tenant|org|organi[sz]ation|project|workspace|customer|merchant|shop|user)(?:-id)?\Z"
 )
 _CHANGEABLE_NAME: Final = re.compile(r"idempoten|(?:version|beta|timestamp|-key)\Z")
 _PASSWORD_NAME: Final = re.compile(r"passw|pwd|passphrase", re.IGNORECASE)
+_AUTHENTICATING_NAME: Final = re.compile(
+    r"api.?key|access.?(?:key|token)|auth|credential|secret|security|passw|pwd|passphrase", re.IGNORECASE
+)
 GUESSABLE_CHARS_MAX: Final = 19
-"""A password up to this length is no trait, since it could be guessed from its hash."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,7 +79,7 @@ async def identity_of(request: Any) -> Identity:
         await in_slices(digest.update, memoryview(body)[start:end])
         start = end + len(boundary)
     content = digest.hexdigest()
-    digest.update(ascii([item for item in query if item[0].lower() in AMBIGUOUS_PARAMETERS]).encode())
+    digest.update(ascii([item for item in query if _may_be_data(item[0])]).encode())
     return Identity(
         label=label,
         name=f"{label} {address[:8]}",
@@ -107,8 +108,13 @@ def traits_of(request: Any, flow_id: str, routing_cookies: Container[tuple[str, 
     return frozenset(
         (name, hashlib.blake2b(encoded(f"{request.url.host} {value}"), digest_size=8).hexdigest())
         for name, value in values.items()
-        if len(value) > GUESSABLE_CHARS_MAX or not _PASSWORD_NAME.search(name)
+        if not is_guessable(name, value)
     )
+
+
+def is_guessable(name: str, value: str) -> bool:
+    """Return whether a value is a password that could be found from its hash."""
+    return len(value) <= GUESSABLE_CHARS_MAX and _PASSWORD_NAME.search(name) is not None
 
 
 def nature_of(trait: str) -> Nature:
@@ -117,6 +123,11 @@ def nature_of(trait: str) -> Nature:
     if place != "header" or is_secret_name(name) or _CHANGEABLE_NAME.search(name):
         return Nature.CHANGEABLE
     return Nature.SELECTING if _SELECTING_NAME.search(name) else Nature.UNKNOWN
+
+
+def _may_be_data(parameter: str) -> bool:
+    """Return whether a parameter is a credential only in some APIs, as ``key`` and ``device_token`` are."""
+    return is_credential_parameter(parameter) and not _AUTHENTICATING_NAME.search(parameter)
 
 
 def label_of(request: Any) -> str:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import uuid
 from contextlib import aclosing, closing, suppress
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.integrations.http_steps.identities import is_guessable
 from flowfabric.reruns.threads import run_in_thread
 
 if TYPE_CHECKING:
@@ -49,11 +51,14 @@ class Signer:
             self.flow = getattr(auth, "_func", auth)
 
     def flow_id(self, flows: dict[int, tuple[Any, str]]) -> str:
-        """Return a text that stands for the flow in this run only, given the flows that the run has used."""
+        """Return a text that stands for the flow, given the flows that the run has used.
+
+        It is the same in other runs only for an object that has nothing but plain attributes.
+        """
         if self.flow is None:
             return ""
         owner = getattr(self.flow, "__self__", self.flow)
-        return flows.setdefault(id(owner), (owner, uuid.uuid4().hex))[1]
+        return flows.setdefault(id(owner), (owner, _plain_state_of(owner) or uuid.uuid4().hex))[1]
 
     async def signed(self) -> Any:
         """Run the flow until it would send the request, and return that request."""
@@ -79,6 +84,15 @@ class Signer:
 
     def _is_original(self, request: Any) -> bool:
         return request is self.request or _address_of(request) == self._address
+
+
+def _plain_state_of(flow: Any) -> str:
+    """Describe an object by its class and attributes, unless one is not plain or may be a short password."""
+    state = {} if inspect.isfunction(flow) else getattr(flow, "__dict__", {})
+    for name, value in state.items():
+        if not isinstance(value, str | bytes | int | None) or is_guessable(name, str(value)):
+            return ""
+    return ascii((type(flow).__qualname__, state)) if state else ""
 
 
 def _address_of(request: Any) -> tuple[str, str]:
