@@ -43,7 +43,7 @@ _NAME_END: Final = (
     r"""(?P<close>['"]?\]?)"""
     r"(?P<sign>=|[ +\t]++=(?!=)>?[ +\t]*+|[ +]?:[ +\t]*+|,[ +]?|[ +]++)"
 )
-"""A pattern for the end of a name that may be a credential's, and what separates it from its value."""
+"""A pattern for the last word of a possible credential name, and the separator before its value."""
 _QUOTED: Final = (
     r"""[> ]?[bru]?(?P<quote>"{3}|'{3}|['"])(?P<value>"""
     r"(?s:(?!(?P=quote))[^\\]|\\.)*+(?=(?P=quote)(?![\w/]))"
@@ -63,9 +63,9 @@ _EXPRESSION: Final = (
 )
 """A pattern for a call, an attribute, a placeholder, the start of a collection, or a type."""
 _MEASURE: Final = r"\d{1,5}(\.\d+)?(ms|s)?|<.*>"
-"""A pattern for what follows a name that refers to a language model's token, such as a duration."""
+"""A pattern for a count, a duration or a special token, as in ``time_to_first_token=120ms``."""
 _OBJECT_KEY: Final = r".*\.[a-z][a-z0-9]{1,6}|([a-z0-9_.=-]*+(/|%2[Ff]))++[a-z0-9_.=-]*"
-"""A pattern for a file name or a path, which is what ``?key=`` means to an object store."""
+"""A pattern for an object store's key in ``?key=``: a file name or a path."""
 _SENTENCE: Final = r"[^\Wa-z\d_][^\W\d]*+( [\w'(),-]++)++\."
 _FLAGS: Final = ("", "none", "null", "true", "false", "yes", "no")
 _MESSAGE_WORDS: Final = frozenset({
@@ -167,7 +167,7 @@ def normalised(name: str) -> str:
 
 
 def _notation(name: str, before: str, found: re.Match[str]) -> str:
-    """Return how a name is joined to its value, or an empty string if what follows is not its value."""
+    """Return the notation of a name and its value, such as ``query``, or an empty string if it has none."""
     sign, following = found["sign"].replace("+", " "), found.string[found.end() : found.end() + 1]
     if name.startswith("--") and sign.strip() in ("", ","):
         return "option"

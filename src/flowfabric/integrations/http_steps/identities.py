@@ -118,7 +118,7 @@ def is_guessable(name: str, value: str) -> bool:
 
 
 def nature_of(trait: str) -> Nature:
-    """Return what it means if a re-run's request has another value for a trait."""
+    """Classify a request's trait as selecting, changeable or unknown, by its name."""
     place, _, name = trait.partition(" ")
     if place != "header" or is_secret_name(name) or _CHANGEABLE_NAME.search(name):
         return Nature.CHANGEABLE

@@ -41,7 +41,7 @@ POLL_S: Final = 0.01
 
 
 class Nature(Enum):
-    """What another value of a trait means."""
+    """The class of a trait, which decides whether a changed value makes a new call."""
 
     SELECTING = auto()
     """It is another call, as with another account."""
