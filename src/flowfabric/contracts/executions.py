@@ -35,7 +35,7 @@ from flowfabric.contracts.ids import (
     Text,
     TimestampMs,
 )
-from flowfabric.contracts.journal import CachedEntries, JournalEntry, NewSleep
+from flowfabric.contracts.journal import CachedEntries, FailedStep, JournalEntry, NewSleep
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.partitions import PartitionIndex
@@ -220,6 +220,7 @@ class FailExecutionArgs(Command[FailExecutionResult]):
     failure_step: OptionalName = ""
     """The step that raised the error, if one did."""
     failure_traceback: Annotated[str, Meta(max_length=TRACEBACK_BYTES_MAX, pattern=TEXT_PATTERN)] = ""
+    failed_step: FailedStep | None = None
 
 
 class ExecutionCancelled(Outcome, tag="Cancelled"):

@@ -72,6 +72,16 @@ class FailedTry(Value):
     """Whether the error itself specified when to retry, as ``Retry(after=...)`` does."""
 
 
+class FailedStep(Value):
+    """The try of a step that has made an attempt fail, and that has no journal entry."""
+
+    name: Name
+    ordinal: Ordinal
+    took_ms: Amount
+    age_ms: Amount
+    """The time since the try ended. Unlike a timestamp, it does not depend on the worker's clock."""
+
+
 class ProcessUsage(Value):
     """The CPU time and memory used by one try in a subprocess. A killed process reports only its pid."""
 
@@ -100,7 +110,7 @@ class JournalEntry(Value):
     is_checked: bool = False
     """Whether the wait's signals were validated against its payload schema when they were accepted."""
     started_at: TimestampMs | None = None
-    """The time at which the step started or, if the step was retried, at which this try started."""
+    """The time at which the wait or the step started or, if the step was retried, this try."""
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
     process: ProcessUsage | None = None
@@ -167,6 +177,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     value: StepValue
     took_ms: Amount | None = None
     """How long the step ran, in milliseconds."""
+    age_ms: Amount = 0
+    """The time since the step ended. A failure is recorded only when the handler makes its next call."""
     compensation: CompensationState | None = None
     ends_group: Name | None = None
     """The label of a group of concurrent branches, such as a race, whose outcome this entry records.

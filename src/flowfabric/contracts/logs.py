@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
@@ -24,6 +24,8 @@ LOG_ATTEMPTS_MAX: Final = 100
 """The number of attempts whose log records are kept: the newest ones that have any."""
 LOG_MESSAGE_BYTES_MAX: Final = 4_096
 
+Digest: TypeAlias = Annotated[int, Meta(ge=0, le=2**48)]
+
 
 class NewLogRecord(Value, omit_defaults=True):
     """A log record as its worker sends it."""
@@ -36,7 +38,7 @@ class NewLogRecord(Value, omit_defaults=True):
     logger: OptionalName
     message: Text
     step: OptionalName | None = None
-    place: Annotated[int, Meta(ge=0, le=2**48)] = 0
+    place: Digest = 0
     """A digest of the record's position in the handler's code and journal, or 0 if a re-run logs it again.
 
     A record is not stored if its attempt has a record with this place, or if an earlier attempt has one
@@ -44,6 +46,8 @@ class NewLogRecord(Value, omit_defaults=True):
     """
     is_new: bool = False
     """Whether the record follows a step that has run again. If so, it is never discarded as a repeat."""
+    step_digest: Digest = 0
+    """A digest of the step's journal key, which tells steps of the same name apart, or 0."""
 
 
 class LogsAppended(Outcome, tag="Appended"):
@@ -98,3 +102,5 @@ class ReadLogsArgs(Command[LogsPage]):
     """Whether to start with the last page. The cursor then leads to earlier pages."""
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
+    step_digest: Digest = 0
+    """Unless 0, return only the records of the step with this ``NewLogRecord.step_digest``."""

@@ -23,6 +23,7 @@ that an earlier release has written does ``role_of`` read the name.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -353,6 +354,16 @@ def shown_parts(name: str) -> tuple[str, str]:
     return unescape(path).removesuffix(" > "), unescape(own)
 
 
+def step_title(own: str) -> str:
+    """Return a step's own name for people, who know a compensation by the name that they gave it.
+
+    >>> step_title("on_rollback refund[0] done"), step_title("charge")
+    ('refund', 'charge')
+    """
+    owner = owner_of(own) if attachment_role(own) is Role.UNDO else None
+    return own if owner is None else owner[0].removeprefix("on_rollback ")
+
+
 def attachment_role(name: str) -> Role | None:
     """Return the role that a name's suffix stands for. This serves keys that are stored without a role."""
     attachment = _ATTACHMENT.fullmatch(name)
@@ -369,6 +380,11 @@ def key_of_label(label: str) -> JournalKey | None:
     """Return the key in a call's event key, ``name[ordinal]``, or None for the key of any other event."""
     numbered = _NUMBERED.fullmatch(label)
     return None if numbered is None or numbered[3] else (numbered[1], int(numbered[2]))
+
+
+def call_digest(key: JournalKey) -> int:
+    """Return a number of 48 bits that identifies a call in log records and in addresses. It is never 0."""
+    return int.from_bytes(hashlib.blake2b(ascii(key).encode(), digest_size=6).digest()) or 1
 
 
 def enclosing_calls(path: str) -> Iterator[tuple[JournalKey, bool]]:

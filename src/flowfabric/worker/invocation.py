@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.observability.log_policy import LogPolicy
     from flowfabric.task.journal.deployment import StepTracing
+    from flowfabric.task.journal.failures import Failure
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.processes import ProcessPool
     from flowfabric.task.runtime import Runtime
@@ -89,7 +90,8 @@ class Invocation:
     _has_factories = False
     _thread: HandlerThread | None = None
     _has_begun = True
-    _failed_step = _unreached_steps = ""
+    _unreached_steps = ""
+    _origin: tuple[str, Failure | None] = "", None
     _new_state: tuple[bytes | None, str | None] | None = None
 
     def __init__(
@@ -134,7 +136,7 @@ class Invocation:
             if leased.resident is not None and isinstance(error, Interrupt):
                 # A long run is in the oldest generation, so its variables would outlive it for a long time.
                 clear_frames(error.__traceback__)
-            return outcome_of(leased.lease, error, handler, step=self._failed_step, has_begun=self._has_begun)
+            return outcome_of(leased.lease, error, handler, origin=self._origin, has_begun=self._has_begun)
 
     async def _call_with_dependencies(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         """Call the handler while its dependencies are open.
@@ -258,7 +260,8 @@ class Invocation:
             unwinding_of(runtime.run).is_handler_over = True
         await runtime.run.end(threads_s=threads_s)
         if not isinstance(error, Interrupt) and runtime.has("journal"):
-            self._failed_step = printable_name(runtime.journal.step_of(error))
+            step, failure = runtime.journal.origin_of(error)
+            self._origin = printable_name(step), failure
             await runtime.journal.end_attempt(runtime.journal.root_log, error)
 
     async def _completion(self, value: Any) -> CompleteExecutionArgs:

@@ -21,10 +21,11 @@ from flowfabric.contracts.executions import (
     HoldBackExecutionArgs,
     TerminalFailed,
 )
+from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
-from flowfabric.task.journal.failures import is_out_of_budget
+from flowfabric.task.journal.failures import Failure, is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
 from flowfabric.worker.failures import (
@@ -51,6 +52,7 @@ class Failed(NamedTuple):
     error: BaseException
     category: str
     step: str
+    failure: Failure | None = None
 
 
 class HeldBack(NamedTuple):
@@ -85,7 +87,7 @@ def outcome_of(
     ending: CompleteExecutionArgs | BaseException,
     handler: Handler[..., Any] | None = None,
     *,
-    step: str = "",
+    origin: tuple[str, Failure | None] = ("", None),
     has_begun: bool = True,
 ) -> Outcome:
     """Return the outcome of a run that has ended in the current asyncio task.
@@ -94,7 +96,7 @@ def outcome_of(
         lease: the run's latest lease.
         ending: the handler's result or exception.
         handler: the handler, if the run has got as far as calling it.
-        step: the step that has raised the exception.
+        origin: the name and the failure of the step that has raised the exception.
         has_begun: see ``HeldBack``.
 
     Raises:
@@ -123,7 +125,7 @@ def outcome_of(
         return ending
     if lease.stop_reason is Stop.HAND_OVER:
         return HandedOver()
-    return Failed(ending, category_of(ending, lease.claim.policy, handler), step)
+    return Failed(ending, category_of(ending, lease.claim.policy, handler), *origin)
 
 
 async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
@@ -192,12 +194,17 @@ async def _command(
         # The report itself will meet the same error, and handle it.
         with suppress(Interrupt, errors.FlowFabricError):
             retry_after_ms = wait_ms_of(retry, (await leased.report(ServerTimeArgs())).now_ms)
+    failure, failed_step = outcome.failure, None
+    if failure is not None and failure.ran is not None and failure.recorded_at is None:
+        name, ordinal = failure.journal_key
+        failed_step = FailedStep(name=name, ordinal=ordinal, **failure.timing())
     return FailExecutionArgs(
         **fields,
         failure_reason=describe(outcome.error),
         failure_category=outcome.category,
         is_final=is_out_of_budget(outcome.error),
         failure_step=outcome.step,
+        failed_step=failed_step,
         failure_traceback=traceback_of(outcome.error),
         retry_after_ms=retry_after_ms,
         source=LEASE_HOLDER,

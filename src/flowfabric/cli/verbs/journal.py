@@ -56,6 +56,9 @@ def _detail(entry: JournalEntry) -> str:
         return f"{then}; {failed.error}"
     if entry.wake_at is not None:
         return f"until {shown_time(entry.wake_at)}"
-    if entry.started_at is not None:
-        return f"took {(entry.recorded_at - entry.started_at) / 1_000:g} s"
-    return "timed out" if entry.timed_out else ""
+    if entry.timed_out:
+        return "timed out"
+    # A failure is recorded only when the handler goes on, which may be long after the step has ended.
+    if entry.started_at is None or role_of(entry) is Role.FAILURE:
+        return ""
+    return f"took {(entry.recorded_at - entry.started_at) / 1_000:g} s"

@@ -57,6 +57,8 @@ class ChildGroup(Record):
     """Whether the group's outcome is final, so that the parent never runs these children again."""
     sharing: Sharing | None = None
     """Set while shares hold part of ``ended``."""
+    decided_at: int | None = None
+    """The time since which ``is_decided`` holds. Releases before format 4 did not store it."""
 
     @property
     def identity(self) -> str:

@@ -100,6 +100,15 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     """The journal formats that the worker stated, sorted. The claim may begin a journal in one of them."""
 
 
+class FailedSpan(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The journal key and the times of the try of a step that has made an attempt fail."""
+
+    name: str
+    ordinal: int
+    started_at: int
+    ended_at: int
+
+
 class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """One attempt to run an execution's handler.
 
@@ -123,6 +132,8 @@ class Attempt(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omi
     failure_reason: str = ""
     failure_category: str = ""
     failure_step: str = ""
+    failed_span: FailedSpan | None = None
+    """None if no step has raised the error, or if the journal has an entry for that try."""
     previous_attempt_index: int | None = None
     cause: str = ""
     """The reason why this attempt was started, if it is a retry, a reclaim or a replay."""

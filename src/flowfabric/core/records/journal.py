@@ -35,6 +35,8 @@ class JournalRecord(Record):
     input_revision: int = 0
     follows_state: bool = False
     """Whether the handler had read its lock's state before it recorded the entry."""
+    ended_at: int | None = None
+    """The time at which a step failed, if that was before ``recorded_at``."""
 
     @property
     def identity(self) -> str:

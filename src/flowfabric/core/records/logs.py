@@ -32,6 +32,7 @@ class StoredLogRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     logger: str
     message: str
     step: str | None
+    step_digest: int = 0
 
 
 class RunLog(Record):

@@ -115,6 +115,15 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
         return self.edited or self.proposed
 
 
+class WaitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The journal key, the start and the timeout of the latest wait at a waitpoint, for display."""
+
+    name: str
+    ordinal: int
+    since: int
+    timeout_at: int | None = None
+
+
 class Waitpoint(Record):
     """An endpoint that receives signals for an execution."""
 
@@ -153,6 +162,8 @@ class Waitpoint(Record):
     """
     pages: tuple[PageSummary, ...] = ()
     """The pages that hold the rest of a mailbox's signals, oldest first. Only a mailbox has pages."""
+    wait: WaitUse | None = None
+    """None unless a handler of format 4 has waited here. A wait with its own suspension does not set it."""
 
     @property
     def identity(self) -> str:

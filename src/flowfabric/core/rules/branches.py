@@ -58,6 +58,7 @@ from flowfabric.core.records import (
     Message,
     Suspension,
     Waitpoint,
+    WaitUse,
     budget_identity,
     journal_identity,
     key_for,
@@ -365,6 +366,10 @@ def _end_or_wait(
         waitpoint = _open_waitpoint(work, execution, binding, draft, reopens=wait.reopens)
         waitpoint.state = WaitpointState.ACTIVE
         store_wait_request(work, waitpoint, binding, draft)
+        known = waitpoint.wait
+        is_continued = known is not None and (known.name, known.ordinal) == (wait.name, wait.ordinal)
+        since = known.since if known is not None and is_continued else work.now
+        waitpoint.wait = WaitUse(wait.name, wait.ordinal, since, wait.timeout_at)
         waitpoint.required_signal_names = required_signal_names(
             wait.resume_condition, waitpoint.waitpoint_key
         )
@@ -378,7 +383,7 @@ def _end_or_wait(
             return None
         draft.close_reason = TIMED_OUT
     is_checked = all(waitpoint.payload_schema for waitpoint in waitpoints)
-    journal_wait(work, execution, draft, is_checked=is_checked)
+    journal_wait(work, execution, draft, waitpoints, is_checked=is_checked)
     # Keep the signals that this wait did not use, so that later waits can receive them.
     for waitpoint in waitpoints:
         waitpoint.state = WaitpointState.PENDING

@@ -133,7 +133,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         group.replays_failures = group.generation != parent.replay_count
         group.generation = parent.replay_count
         group.submitted = group.started = 0
-        group.has_failures = False
+        group.has_failures, group.decided_at = False, None
         group.ended, group.failed, group.abandoned_in, group.is_stopped = b"", None, None, False
     # Some of the children may already have been created under an earlier lease, so load them together.
     if group.lease_epoch != parent.lease_epoch:
@@ -482,7 +482,12 @@ def _count(work: Work, group: ChildGroup, child: Execution) -> None:
     if child.outcome is TerminalOutcome.NONE or _has_succeeded(child):
         if group.failed == link.position:
             group.failed, group.is_stopped = None, False
-        return
+    else:
+        _count_failure(work, group, child, link)
+    group.decided_at = (group.decided_at or work.now) if group.is_decided else None
+
+
+def _count_failure(work: Work, group: ChildGroup, child: Execution, link: ParentLink) -> None:
     group.has_failures = True
     if child.cancelled_by == PARENT_CASCADE:
         group.is_stopped = True

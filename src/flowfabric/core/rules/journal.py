@@ -122,6 +122,7 @@ def _record(
     entry = _entry_at(work, execution, args.name, args.ordinal)
     if entry is None:
         step, sleep = (args, None) if isinstance(args, RecordStepArgs) else (None, args)
+        ended_at = max(work.now - step.age_ms, lease.acquired_at) if step and step.age_ms else work.now
         entry = JournalRecord(
             execution_id=execution.execution_id,
             generation=execution.journal_generation,
@@ -135,7 +136,8 @@ def _record(
             compensation=None if step is None else step.compensation,
             process=None if sleep is None else sleep.process,
             fingerprint=0 if step is None else step.fingerprint,
-            started_at=None if args.took_ms is None else max(work.now - args.took_ms, lease.acquired_at),
+            started_at=None if args.took_ms is None else max(ended_at - args.took_ms, lease.acquired_at),
+            ended_at=None if ended_at == work.now else ended_at,
             role=role,
             full_name=args.full_name,
         )
@@ -294,7 +296,12 @@ class _Published(msgspec.Struct):
 
 
 def journal_wait(
-    work: Work, execution: Execution, suspension: Suspension, *, is_checked: bool = False
+    work: Work,
+    execution: Execution,
+    suspension: Suspension,
+    waitpoints: Sequence[Waitpoint] = (),
+    *,
+    is_checked: bool = False,
 ) -> None:
     """Journal a finished suspension's outcome, unless it is already journalled or has no journal key."""
     pointer = parse_journal_pointer(suspension.continuation_metadata_pointer)
@@ -306,6 +313,9 @@ def journal_wait(
     execution.resumed_entry = f"{pointer.ordinal}/{pointer.name}"
     if work.read_new(JournalRecord, identity) is not None:
         return
+    # A wait beside other branches may have lasted through several suspensions.
+    uses = (waitpoint.wait for waitpoint in waitpoints if waitpoint.wait is not None)
+    starts = (use.since for use in uses if (use.name, use.ordinal) == (pointer.name, pointer.ordinal))
     work.add(
         JournalRecord(
             execution_id=execution.execution_id,
@@ -314,6 +324,7 @@ def journal_wait(
             ordinal=pointer.ordinal,
             kind=pointer.kind,
             recorded_at=work.now,
+            started_at=min(starts, default=suspension.created_at),
             value=_encode(satisfying_signals(work, suspension)),
             timed_out=suspension.close_reason.startswith(TIMED_OUT),
             is_checked=is_checked,
@@ -333,6 +344,7 @@ def journal_once(
     fingerprint: int = 0,
     full_name: str = "",
     follows_state: bool = False,
+    started_at: int | None = None,
 ) -> bool:
     """Write a journal entry unless ``journal_key`` already has one, and return whether it was written.
 
@@ -345,6 +357,7 @@ def journal_once(
         ordinal=journal_key[1],
         kind=JournalKind.WAIT if role == Role.WAIT else JournalKind.STEP,
         recorded_at=work.now,
+        started_at=started_at,
         value=msgspec.msgpack.encode(value),
         is_checked=is_checked,
         fingerprint=fingerprint,

@@ -93,7 +93,13 @@ def _append(work: Work, log: RunLog, records: Sequence[NewLogRecord], attempt_in
         # Batches take different times to arrive, which must not make the timestamps run backwards.
         log.last_at = max(log.last_at, work.now - record.age_ms)
         stored = StoredLogRecord(
-            log.last_at, record.severity, record.level, record.logger, record.message, record.step
+            log.last_at,
+            record.severity,
+            record.level,
+            record.logger,
+            record.message,
+            record.step,
+            record.step_digest,
         )
         work.append(Frame(stream, number, 0, msgspec.msgpack.encode(stored)))
     last = own.last + len(records)

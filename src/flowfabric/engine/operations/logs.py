@@ -50,7 +50,11 @@ async def read_logs(engine: Context, args: ReadLogsArgs, envelope: Envelope) -> 
             records = [(index, frame.ms, decoder_of(StoredLogRecord).decode(frame.data)) for frame in frames]
         except msgspec.DecodeError as error:
             raise errors.StoreCorrupt(stream=log.stream(index)) from error
-        found += [item for item in records[::direction] if item[2].severity >= lowest]
+        found += [
+            item
+            for item in records[::direction]
+            if item[2].severity >= lowest and args.step_digest in (0, item[2].step_digest)
+        ]
         if len(found) > args.limit:
             break
     page = found[: args.limit]

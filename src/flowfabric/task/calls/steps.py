@@ -21,6 +21,7 @@ from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable, require_result_type
 from flowfabric.contracts.check import check
 from flowfabric.contracts.journal import (
+    FORMAT_4,
     CompensationState,
     FailedTry,
     RecordStepArgs,
@@ -285,6 +286,9 @@ class Tries:
         if options.retries or options.timeout_ms:
             self._try.stop()
         if not options.retries:
+            # Without a stored role, a start time would make the failure's entry pass for a step.
+            if journal.claim.journal_format >= FORMAT_4:
+                self._call.ran = self._began, time.monotonic()
             return False
         is_final = is_marked_final(error) or any(isinstance(leaf, NEVER_RETRIED) for leaf in leaves(error))
         is_last = is_final or is_out_of_budget(error) or self._failed >= options.retries
@@ -327,7 +331,7 @@ async def call_in_process(
     journal = runtime.journal
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
-    on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key[0] if is_step else None)
+    on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
     answer = await runtime.processes().call(function, timeout_ms, in_trace, carried, on_log)
     await journal.record_sleep(
         attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS)),

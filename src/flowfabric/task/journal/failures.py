@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -45,6 +46,7 @@ class Failure:
         recorded_at: the time at which the failure was recorded, or None if it is not recorded yet.
         inner_markers: the keys of retry markers for nested calls, as stored by earlier releases.
         on_handled: the cleanup function to run once the handler has caught the exception and continued.
+        ran: the monotonic times at which a step's last try began and ended, unless an entry has them.
         key: the call's key in the event order.
         position: the call's position in the event order. If the call is not stored in that order, this is the
             position that it would have.
@@ -60,9 +62,20 @@ class Failure:
     recorded_at: int | None = None
     inner_markers: Sequence[JournalKey] = ()
     on_handled: Cleanup | None = None
+    ran: tuple[float, float] | None = None
     key: str = ""
     position: int = 0
     tick: int = field(default_factory=next_tick)
+
+    def timing(self) -> dict[str, int]:
+        """Return the fields ``took_ms`` and ``age_ms`` of a command, or none if ``ran`` is not set."""
+        if self.ran is None:
+            return {}
+        began, ended = self.ran
+        return {
+            "took_ms": round((ended - began) * 1_000),
+            "age_ms": round((time.monotonic() - ended) * 1_000),
+        }
 
     @property
     def is_handled(self) -> bool:

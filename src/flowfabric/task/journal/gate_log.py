@@ -214,7 +214,7 @@ class GateLog:
                 ", ".join(failure.stored.lost),
             )
         entry = await self._entries.record_result(
-            failure.stored_at, Role.FAILURE, failure.stored, StepFailure
+            failure.stored_at, Role.FAILURE, failure.stored, StepFailure, **failure.timing()
         )
         failure.recorded_at = self._entries.keep(entry).recorded_at
 

@@ -107,7 +107,7 @@ class Journal(Entries):
 
         A call from a thread pool is an example. Each of these names may be used only once.
         """
-        self._origins: dict[int, tuple[BaseException, str]] = {}
+        self._origins: dict[int, tuple[BaseException, str, Failure | None]] = {}
         """The exceptions that calls have raised, keyed by ``id()``.
 
         Each exception is paired with the name of the innermost call that raised it.
@@ -372,21 +372,22 @@ class Journal(Entries):
 
     # Failures
 
-    def note_origin(self, error: BaseException, name: str) -> None:
+    def note_origin(self, error: BaseException, name: str, failure: Failure | None) -> None:
         """Remember which call raised an exception."""
-        self._origins.setdefault(id(error), (error, name))
+        self._origins.setdefault(id(error), (error, name, failure))
 
     def _reasons_of(self, error: BaseException) -> list[BaseException]:
         reasons = reasons_of(error, self._origins)
         return reasons if self.returned_failures is None else reasons + self.returned_failures.behind(reasons)
 
-    def step_of(self, error: BaseException) -> str:
-        """Return the name of the call that raised an exception, its cause or one of its group members."""
+    def origin_of(self, error: BaseException) -> tuple[str, Failure | None]:
+        """Return the name and the failure of the call that raised an exception, its cause or a member."""
         for leaf in leaves(error):
             for raised in (leaf, leaf.__cause__):
                 if id(raised) in self._origins:
-                    return unescape(self._origins[id(raised)][1])
-        return ""
+                    _, name, failure = self._origins[id(raised)]
+                    return unescape(name), failure
+        return "", None
 
     async def end_attempt(self, log: GateLog, error: BaseException, path: str = "") -> None:
         """Record which calls a retry must execute again.
@@ -439,6 +440,8 @@ class JournalCall(Call):
     new: tuple[JournalKey, Role] | None = None
     failure: Failure | None = None
     on_handled: Cleanup | None = None
+    ran: tuple[float, float] | None = None
+    """See ``Failure.ran``."""
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -510,7 +513,7 @@ class JournalCall(Call):
                     log.gate.code.remove_branch(self.branch.path, self.branch.path)
         raised, self.error = self.error, None
         if raised is not None and self._journal_key is not None:
-            journal.note_origin(raised, self._journal_key[0])
+            journal.note_origin(raised, self._journal_key[0], self.failure)
         if raised is not error:
             assert raised is not None
             self._note_unwinding(raised)
@@ -619,6 +622,7 @@ class JournalCall(Call):
             marker=attachment_key(self._journal_key, Role.RETRY, self._stored_at[1]),
             stored=failure_of(error),
             stored_at=self._stored_at,
+            ran=self.ran,
             on_handled=self.on_handled,
         )
 

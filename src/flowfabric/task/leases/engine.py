@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import CachedEntry, JournalEntry
+    from flowfabric.core.roles import JournalKey
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.observability.log_policy import LogPolicy
     from flowfabric.reruns.branches import Branch
@@ -192,7 +193,9 @@ class LeasedEngine:
 
         return await self._outage.outlast(self._sender_of(command), should_repeat)
 
-    def keep_log(self, record: logging.LogRecord, branch: Branch | None, step: str | None = None) -> None:
+    def keep_log(
+        self, record: logging.LogRecord, branch: Branch | None, step: JournalKey | None = None
+    ) -> None:
         """Add a record of the handler to the lease's buffer, if it is to be stored. Any thread may call this.
 
         A handler that has given up its lease is only unwinding, and runs the same code again later.

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.logs import LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
-from flowfabric.core.roles import shown_parts
+from flowfabric.core.roles import JournalKey, call_digest, shown_parts
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import Try
 from flowfabric.util.escapes import escape_line
@@ -78,7 +78,7 @@ class LogBuffer:
         record: logging.LogRecord,
         text_of: Callable[[logging.LogRecord], str],
         branch: Branch | None,
-        step: str | None = None,
+        step: JournalKey | None = None,
     ) -> None:
         """Add a record that a branch has logged, or that the given step has logged in another process."""
         if branch is not None and branch.is_in_step:
@@ -87,14 +87,15 @@ class LogBuffer:
             # step that has timed out is not.
             if own_try.has_ended and branch.caller != threading.get_ident():
                 return
-            step = own_try.journal_key[0]
+            step = own_try.journal_key
         new = NewLogRecord(
             age_ms=0,
             severity=record.levelno,
             level=_name(record.levelname),
             logger=_name(record.name),
             message=text_of(record),
-            step=None if step is None else _name(mask(shown_parts(step)[1])),
+            step=None if step is None else _name(mask(shown_parts(step[0])[1])),
+            step_digest=0 if step is None else call_digest(step),
         )
         gate = None if branch is None else branch.gate
         with self._lock:

@@ -23,7 +23,7 @@ from flowfabric.contracts.policy import RetryPolicy, parse_policy, parse_retry_p
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
 from flowfabric.core.events import Family
 from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
-from flowfabric.core.records import Execution, ExecutionResult, Traceback
+from flowfabric.core.records import Execution, ExecutionResult, FailedSpan, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.rollback.compensations import fail_without_retry, finish_rollback
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
@@ -116,7 +116,14 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
 
 def _keep_failure_details(work: Work, execution: Execution, args: FailExecutionArgs) -> None:
     assert execution.attempt is not None
-    execution.attempt = replace(execution.attempt, failure_step=args.failure_step)
+    step, span = args.failed_step, None
+    if step is not None and execution.lease is not None:
+        leased_at = execution.lease.acquired_at
+        ended_at = max(work.now - step.age_ms, leased_at)
+        span = FailedSpan(step.name, step.ordinal, max(ended_at - step.took_ms, leased_at), ended_at)
+    execution.attempt = replace(
+        execution.attempt, failure_step=args.failure_step, failed_span=span or execution.attempt.failed_span
+    )
     if args.failure_traceback:
         index = execution.attempt.attempt_index
         work.add(Traceback(execution_id=args.execution_id, attempt_index=index, text=args.failure_traceback))

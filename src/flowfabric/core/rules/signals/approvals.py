@@ -198,8 +198,15 @@ def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> N
     """Journal the votes, close the approval and wake the handler. Both records must be editable copies."""
     assert waitpoint.question is not None
     answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
-    is_checked = bool(waitpoint.payload_schema)
-    journal_once(work, execution, waitpoint.question.place, answers, Role.WAIT, is_checked=is_checked)
+    journal_once(
+        work,
+        execution,
+        waitpoint.question.place,
+        answers,
+        Role.WAIT,
+        is_checked=bool(waitpoint.payload_schema),
+        started_at=waitpoint.question.asked_at,
+    )
     if waitpoint.state == WaitpointState.ACTIVE:
         resume(work, execution, RESUMED, cause="signal", closer_signal_id=answers[-1].signal_id)
     close_waitpoints(work, execution, (waitpoint.waitpoint_id,), RESUMED)

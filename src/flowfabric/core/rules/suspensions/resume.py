@@ -169,8 +169,8 @@ def end_suspension(
     policy = resume_policy(suspension)
     if reason == RESUMED:
         suspension.satisfied_at = work.now
-    kept, is_checked = set(), True
-    for active in active_waitpoints(work, suspension):
+    kept, is_checked, waitpoints = set(), True, active_waitpoints(work, suspension)
+    for active in waitpoints:
         waitpoint = work.edit(active)
         is_checked = is_checked and bool(waitpoint.payload_schema)
         waitpoint.satisfied_at = suspension.satisfied_at
@@ -180,7 +180,7 @@ def end_suspension(
     suspension.closer_signal_id = closer_signal_id
     _close(work, execution, suspension, reason, kept)
     execution.resumed_suspension_id = suspension.suspension_id
-    journal_wait(work, execution, suspension, is_checked=is_checked)
+    journal_wait(work, execution, suspension, waitpoints, is_checked=is_checked)
     execution.resumption_journalled = True
     execution.published_waitpoint_ids = tuple(
         waitpoint_id
