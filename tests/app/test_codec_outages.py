@@ -407,4 +407,4 @@ async def test_a_reason_is_withheld_whatever_its_message_begins_with(sim, ff):
     run = await ff.submit(main)
     await sim.settle()
     sentence = (await explain(ff, run)).sentence
-    assert ("held back" in sentence, "hush" in sentence) == (True, False)
+    assert ("Held back" in sentence, "hush" in sentence) == (True, False)

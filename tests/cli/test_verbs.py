@@ -128,7 +128,7 @@ def test_another_namespace_sees_nothing(shell: Shell) -> None:
 def test_show_explains_why_an_execution_waits(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--tag", "team.name=media")
     printed = shell.out("show", execution_id)
-    assert "No live registered worker claims from lane 'default'." in printed
+    assert "None is running for the lane 'default'." in printed
     assert "Start a worker that claims from lane 'default' and has a handler for kind 'greet'." in printed
     assert "team.name=media" in printed
     assert "timeline" in printed
@@ -147,8 +147,8 @@ def test_show_in_json_has_everything(shell: Shell) -> None:
 def test_explain_gives_the_reason_and_the_remedy(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--delay", "1h")
     sentence, change = shell.out("explain", execution_id).splitlines()
-    assert sentence.startswith("It is not due before ")
-    assert change.startswith("What would change it: Time passes")
+    assert sentence.startswith("Waiting for its start time. ")
+    assert change.startswith("Wait, or cancel the run.")
     assert shell.json("explain", execution_id)["code"] == "not_due"
 
 
@@ -307,7 +307,7 @@ def test_a_lane_is_paused_and_active_again(shell: Shell) -> None:
     }
     explained = shell.json("show", execution_id)["explanation"]
     assert explained["code"] == "lane_not_open"
-    assert explained["sentence"].endswith("lane default is paused: upgrade.")
+    assert explained["sentence"].endswith("the lane 'default', which is paused: upgrade.")
     header, row = shell.out("lane", "list").splitlines()
     assert header.split() == ["LANE", "STATE", "SET", "REASON"]
     assert (row.split()[:2], row.split()[-1]) == (["default", "paused"], "upgrade")

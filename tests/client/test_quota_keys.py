@@ -75,7 +75,7 @@ async def test_a_full_key_delays_no_other_and_is_explained(ff, seen, sim):
     await sim.settle()
     assert set(seen) == {"a0", "a1", "a3"}
     explanation = await sim.engine.execute(ExplainExecutionArgs(execution_id=last.execution_id))
-    assert "2 of 2 a minute for 'a' are used; next at 2027-01-04 12:01" in explanation.sentence
+    assert "'a' has used its 2 starts a minute. The next is free in 60 seconds" in explanation.sentence
     assert [(one.key, one.begun, one.waiting) for one in await quota.busiest_keys()] == [
         ("a", 2, 1),
         ("other", 1, 0),

@@ -99,7 +99,7 @@ async def test_a_step_is_visible_from_a_renewal_until_it_ends_and_is_then_the_sl
         await run.result()
         [slowest] = await run.steps(order="slowest", limit=1)
     assert (step.name, explanation.details["running_step"]) == ("charge", "charge")
-    assert "'charge' since" in explanation.sentence
+    assert "in the step 'charge' for" in explanation.sentence
     assert (slowest.number, slowest.name, slowest.result) == (2, "charge", True)
     assert slowest.duration_ms >= 300
 

@@ -184,7 +184,7 @@ async def test_a_hook_that_fails_starts_no_hook(ff, sim):
     await sim.advance(60)
     hook_run = ff.run((await explain(ff, run)).details["failure_hook"])
     assert (calls, await hook_run.state()) == (["export"], "failed")
-    assert f"handles the failure of {run.execution_id}" in (await explain(ff, hook_run)).sentence
+    assert f"handles the failure of 'export' ({run.execution_id})" in (await explain(ff, hook_run)).sentence
 
 
 async def test_the_original_is_kept_until_its_hook_has_ended(ff, sim):

@@ -150,8 +150,8 @@ async def test_a_waiting_run_holds_no_worker_and_explain_names_the_holder(ff, si
         await sim.advance(1)
         found = await explain(ff, second)
         assert (found.code, found.details["lock_holder"]) == ("lock_held", first.execution_id)
-        assert f"the lock 'a', which {first.execution_id} holds" in found.sentence
-        assert "It holds the lock 'a', for which 1 more wait." in (await explain(ff, first)).sentence
+        assert f"the lock 'a', which 'hold' ({first.execution_id}) holds" in found.sentence
+        assert "It holds the lock 'a', whose queue has 1 run." in (await explain(ff, first)).sentence
         assert (await second.view()).total_attempt_count == 0
         assert [run.execution_id async for run in ff.runs(state="waiting")] == [second.execution_id]
 

@@ -182,7 +182,7 @@ async def test_a_batch_is_due_when_it_is_full_or_old_and_never_splits_a_submissi
         assert [await run.state() for run in runs] == ["completed"] * 5 + ["delayed"] * 2
         explanation = await explain(ff, runs[-1])
         assert "batch with 1 of 3 items" in explanation.sentence
-        assert "if 2 more arrive" in explanation.would_change_it
+        assert "starts earlier with 2 more" in explanation.sentence
         assert list(map("".join, await results(runs))) == ["abc", "abc", "de", "fg", "hijk", "l", "l"]
 
 

@@ -45,11 +45,13 @@ class Explanation(Value):
     public_state: PublicState
     code: WaitingReason
     sentence: str
-    """The reason as a human-readable sentence."""
+    """What the execution waits for and until when, in sentences for people. Their wording may change."""
     would_change_it: str
-    """The event or action that would let the execution proceed. Empty if it is running."""
+    """What the reader can do, in the imperative. Empty if the execution is running."""
     details: dict[str, Detail] = msgspec.field(default_factory=dict)
     """The facts in ``sentence``, in machine-readable form. The keys depend on ``code``."""
+    names: tuple[str, ...] = ()
+    """The names that ``sentence`` quotes, such as those of the awaited signals. A page may stress them."""
 
 
 class ExplainExecutionArgs(Command[Explanation | None]):

@@ -31,7 +31,7 @@ SHOWN: Final = STORED | {
     "branch", "cancel_reason", "cancellation_reason", "cause", "detail", "failure_category", "failure_step",
     "full_name", "pause_reason", "sentence", "step", "stored_cancel_reason", "would_change_it",
     "Cost.steps", "ExecCoreFields.fields", "Explanation.details", "FailureReason.text", "HistoryEvent.data",
-    "JournalEntry.name", "RecordedStep.name", "RunningStep.name", "StepInfo.name",
+    "Explanation.names", "JournalEntry.name", "RecordedStep.name", "RunningStep.name", "StepInfo.name",
 }  # fmt: skip
 """The names of the fields that hold diagnostic text or the names of steps in outcomes."""
 

@@ -71,18 +71,6 @@ def is_decided(question: Question) -> bool:
     return len(question.votes) >= question.terms.quorum or not all(vote.approved for vote in question.votes)
 
 
-def in_words(question: Question, now: int) -> str:
-    """Describe the awaited answer or approval, as a phrase for use in a sentence."""
-    text = f" ({question.text})" if question.text else ""
-    if question.terms is None:
-        return f"an answer to {question.name!r}{text}"
-    missing = ", ".join(people_missing(question, now))
-    count = f"{len(question.votes)} of {question.terms.quorum} given"
-    return f"the approval {question.name!r}{text}: {count}" + (
-        f", no answer from {missing}" if missing else ""
-    )
-
-
 def is_same_json(first: object, second: object) -> bool:
     """Return whether two parsed JSON values are equal. Unlike in Python, ``true`` is not ``1``.
 

@@ -263,7 +263,7 @@ async def test_an_explanation_names_the_format_that_no_live_worker_reads(bed):
     await bed.execute(registering())
     found = await bed.execute(asking)
     assert found.code is WaitingReason.NO_CAPABLE_WORKER
-    assert "journal format 4" in found.sentence
+    assert "its journal, which has format 4" in found.sentence
     assert "FlowFabric" in found.would_change_it
     await bed.execute(registering(**CURRENT))
     assert (await bed.execute(asking)).code is WaitingReason.CLAIMABLE

@@ -22,7 +22,9 @@ from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.contracts.states import BlockingReason, LaneState
 from flowfabric.contracts.suspensions import FreshWaitpoint
 from flowfabric.core.commands import ExpireLeaseArgs
-from flowfabric.core.explain import UNBLOCK_IT, Facts, explain
+from flowfabric.core.explain import explain
+from flowfabric.core.explain.blockers import UNBLOCK_IT
+from flowfabric.core.explain.facts import Facts
 from flowfabric.core.records import Blocker, Flow, flow_identity
 from flowfabric.core.rules.executions.block import KIND_OF_REASON
 from flowfabric.core.rules.shared.transitions import add_blocker
@@ -72,8 +74,8 @@ async def test_a_skipped_member_names_the_upstream_failure(bed):
     await bed.fail(await bed.claim(chain.ids["a"]), failure_reason="no lines")
     await bed.settle()
     found = await why(bed, chain.ids["c"])
-    assert f"({chain.ids['a']}), which is failed: no lines." in found.sentence
-    assert found.would_change_it == "Replay the execution that it depends on."
+    assert f"({chain.ids['a']}), which failed: no lines." in found.sentence
+    assert found.would_change_it == "Replay the run that it depends on."
     assert found.details["caused_by"] == chain.ids["a"]
 
 
@@ -149,7 +151,7 @@ async def test_the_queue_is_counted_up_to_a_bound(bed, monkeypatch):
         bed.clock.advance(1)
     found = await why(bed, ids[-1])
     assert (found.details["ahead"], found.details["ahead_is_all"]) == (2, False)
-    assert "2 or more" in found.sentence
+    assert "at least 2 other runs" in found.sentence
 
 
 async def test_a_grant_names_its_worker(bed):
@@ -203,7 +205,7 @@ async def test_a_lapsed_lease_waits_for_a_worker_that_reclaims(bed):
     assert "stuck" in found.sentence
     assert found.would_change_it.startswith("Start a worker")
     await bed.execute(registering("worker-2"))
-    assert (await why(bed, claim.execution_id)).would_change_it == "The next free worker reclaims it."
+    assert (await why(bed, claim.execution_id)).sentence.endswith("The next free worker takes over.")
 
 
 async def test_a_lapsed_lease_of_paused_work_waits_for_the_operator(bed):
@@ -211,7 +213,7 @@ async def test_a_lapsed_lease_of_paused_work_waits_for_the_operator(bed):
     await bed.execute(registering("worker-2"))
     await bed.execute(PauseExecutionArgs(execution_id=claim.execution_id))
     await bed.advance(TTL_MS)
-    assert "An operator unpauses it" in (await why(bed, claim.execution_id)).would_change_it
+    assert "Unpause the run" in (await why(bed, claim.execution_id)).would_change_it
 
 
 async def test_a_lapsed_lease_in_a_paused_lane_waits_for_the_lane(bed):
@@ -219,7 +221,7 @@ async def test_a_lapsed_lease_in_a_paused_lane_waits_for_the_lane(bed):
     await bed.execute(registering("worker-2"))
     await bed.execute(SetLaneStateArgs(namespace=NAMESPACE, lane_id=LANE, state=LaneState.PAUSED))
     await bed.advance(TTL_MS)
-    assert "is resumed" in (await why(bed, claim.execution_id)).would_change_it
+    assert "Resume the lane" in (await why(bed, claim.execution_id)).would_change_it
 
 
 async def test_an_unmarked_lease_that_has_run_out_counts_as_lapsed(bed):
@@ -234,7 +236,7 @@ async def test_a_grace_tells_when_it_ends(bed):
     await bed.execute(ExpireLeaseArgs(execution_id=claim.execution_id, reclaim_grace_ms=500))
     found = await why(bed, claim.execution_id)
     assert found.details["reclaimable_at"] == bed.clock.now_ms + 500
-    assert found.would_change_it.startswith("Its grace period ends")
+    assert found.sentence.endswith("Another worker may take over in less than a second.")
 
 
 async def test_an_ended_execution_names_its_outcome_and_reason(bed):
@@ -248,9 +250,9 @@ async def test_an_ended_execution_names_its_outcome_and_reason(bed):
 @pytest.mark.parametrize(
     ("condition", "words"),
     [
-        (Single(waitpoint_key="wpk:a"), "a signal at 'wpk:a'"),
+        (Single(waitpoint_key="wpk:a"), "any signal"),
         (OperatorOnly(), "an operator"),
-        (TimeoutOnly(), "its deadline"),
+        (TimeoutOnly(), "its timeout"),
         (
             Composite(body=Count(n=2, count_kind=CountKind.DISTINCT_SOURCES, waitpoints=("wpk:a",))),
             "2 more of 2",
@@ -280,8 +282,8 @@ async def test_a_suspension_names_received_signals_that_it_does_not_wait_for(bed
         sent = SendSignalArgs(execution_id=place.execution_id, signal_id=bed.new_id(), signal_name="payed")
         await bed.execute(sent)
     found = await why(bed, place.execution_id)
-    assert "waits for the signal 'paid'" in found.sentence
-    assert "Signals received that it is not waiting for: 'payed'." in found.sentence
+    assert "Waiting for the signal 'paid'" in found.sentence
+    assert "has received 'payed', which it is not waiting for." in found.sentence
     assert found.details["kept_signals"] == ("payed", "payed")
 
 
@@ -311,7 +313,7 @@ async def test_an_execution_blocked_for_lack_of_a_worker_reports_when_one_is_ava
     add_blocker(execution, Blocker(kind=BlockerKind.ROUTE, reason=BlockingReason.WAITING_FOR_CAPABLE_WORKER))
     workers = await explaining.live_workers(bed.engine, execution, bed.clock.now_ms)
     found = explain(Facts(execution=execution, now=bed.clock.now_ms, workers=workers))
-    assert "a capable worker is now available" in found.sentence
+    assert "A capable worker is now available" in found.sentence
     assert found.would_change_it == UNBLOCK_IT
 
 
@@ -327,4 +329,4 @@ async def test_an_execution_blocked_by_hand_must_be_unblocked_by_hand(bed, reaso
     """Neither returning headroom nor an opened lane unblocks it."""
     execution_id = await bed.create()
     await bed.execute(BlockExecutionArgs(execution_id=execution_id, blocking_reason=str(reason)))
-    assert (await why(bed, execution_id)).would_change_it.endswith(UNBLOCK_IT.removeprefix("An"))
+    assert (await why(bed, execution_id)).would_change_it == UNBLOCK_IT

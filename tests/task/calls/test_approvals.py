@@ -320,7 +320,9 @@ async def test_the_explanation_names_the_people_without_an_answer(ask, ff):
     run = await ask(of=THREE, quorum=2)
     await run.approve(by="bob")
     explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
-    assert "(Refund?): 1 of 2 given, no answer from ada, eve" in explanation.sentence
+    assert (
+        "'Refund?'. It has 1 of 2 approvals. There is no answer yet from ada and eve" in explanation.sentence
+    )
 
 
 @everywhere

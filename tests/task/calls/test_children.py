@@ -81,7 +81,8 @@ async def test_a_parent_waits_without_a_worker_and_its_explanation_names_the_chi
     await sim.settle()
     [child] = await children_of(run)
     explanation = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
-    assert explanation.sentence == f"It waits for 1 of 1 children: {child.execution_id}."
+    assert explanation.sentence.startswith("Waiting for the child '")
+    assert explanation.sentence.endswith(f"({child.execution_id}).")
     assert await ff.runs(state="waiting_children").count() == 1
     assert await run.result() == 9
 

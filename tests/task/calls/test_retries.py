@@ -221,7 +221,7 @@ async def test_the_explanation_names_the_step_the_time_and_the_source_of_the_del
         await provider.sim.settle()
         sentence = (await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
     assert all(
-        part in sentence for part in ("another try of 'ask'", "12:04", "provider requested", "too many")
+        part in sentence for part in ("retry the step 'ask'", "in 4 minutes", "provider asked", "too many")
     )
 
 

@@ -267,7 +267,7 @@ async def test_a_rollback_under_way_is_ended_only_by_a_cancellation_without_one(
             await run.cancel()
             await sim.settle()
             assert (
-                "rolling back: 1 of 2"
+                "Rolling back: 1 of 2"
                 in (await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
             )
         await run.cancel(rollback=False)

@@ -79,7 +79,8 @@ async def test_a_parent_is_undone_and_ends_after_its_descendants(sim, start, end
     await sim.advance(HOUR / 2)
     assert (await run.state(), undone) == ("waiting_children", [])
     why = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
-    assert f"the rollback of its children: {why.details['children'][0]}" in why.sentence
+    assert "Waiting for the rollback of" in why.sentence
+    assert why.details["children"][0] in why.sentence
     assert (await run.wait()).public_state == end
     assert undone == (["room", "own"] if has_own else ["room"])
 

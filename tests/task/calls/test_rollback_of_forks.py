@@ -80,7 +80,7 @@ async def test_a_fork_of_a_fork_shares_the_compensations_of_both_ancestors(ff, s
     await end(sim, fork, "cancel")
     assert bank == ["charge"]
     why = await ff.engine.execute(ExplainExecutionArgs(execution_id=fork.execution_id))
-    assert "0 of 2 done, 2 left to its forks or its original" in why.sentence
+    assert "0 of 2 steps undone, 2 left to its forks or its original" in why.sentence
     await end(sim, of_fork, "cancel")
     await end(sim, original, "cancel")
     assert bank == ["charge", "void 2", "void 0", "refund"]

@@ -116,7 +116,7 @@ async def explain(arguments: Namespace) -> int:
     explanation = await execute(arguments, ExplainExecutionArgs(execution_id=arguments.execution_id))
     if explanation is None:
         raise errors.ExecutionNotFound(arguments.execution_id)
-    advice = [f"What would change it: {explanation.would_change_it}"] if explanation.would_change_it else []
+    advice = [explanation.would_change_it] if explanation.would_change_it else []
     return print_result(arguments, explanation, *map(printable, [explanation.sentence, *advice]))
 
 

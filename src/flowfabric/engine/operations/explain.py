@@ -14,7 +14,8 @@ from flowfabric.contracts.flows import EdgeSnapshot, IncomingEdges, ListEdgesArg
 from flowfabric.contracts.quotas import QuotaPolicyLimits, ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
-from flowfabric.core.explain import Facts, explain
+from flowfabric.core.explain import explain, named_executions
+from flowfabric.core.explain.facts import Facts
 from flowfabric.core.indexes import eligible_scope, index_rows, index_scope
 from flowfabric.core.journal_formats import registered_formats
 from flowfabric.core.records import (
@@ -94,30 +95,30 @@ async def explain_execution(
     child_groups = await add_shares(store, child_groups)
     waits_for_children = CHILDREN_FIRST in execution.blockers
     uses_lock = execution.lock is not None and execution.phase is not LifecyclePhase.TERMINAL
-    return explain(
-        Facts(
-            execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
-            now=now,
-            lane=lane,
-            flow=flow,
-            suspension=suspension,
-            mailbox=mailbox,
-            waitpoints=tuple(waitpoints),
-            open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
-            cause=await _cause(engine, execution),
-            child_groups=tuple(child_groups),
-            compensating_children=await load_one(store, CompensatingChildren, execution_id)
-            if waits_for_children
-            else None,
-            quota=await _quota_of_key(engine, execution),
-            next_try=await _next_try(engine, execution, suspension),
-            lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
-            deadlock=await find_deadlock(store, execution) if uses_lock else (),
-            workers=workers,
-            ahead=ahead,
-            ahead_is_all=ahead_is_all,
-        )
+    facts = Facts(
+        execution=under_lane(await _with_declared_capabilities(engine, execution), lane),
+        now=now,
+        lane=lane,
+        flow=flow,
+        suspension=suspension,
+        mailbox=mailbox,
+        waitpoints=tuple(waitpoints),
+        open_edges=tuple(edge for edge in edges if edge.edge_state == PENDING),
+        cause=await _cause(engine, execution),
+        child_groups=tuple(child_groups),
+        compensating_children=await load_one(store, CompensatingChildren, execution_id)
+        if waits_for_children
+        else None,
+        quota=await _quota_of_key(engine, execution),
+        next_try=await _next_try(engine, execution, suspension),
+        lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
+        deadlock=await find_deadlock(store, execution) if uses_lock else (),
+        workers=workers,
+        ahead=ahead,
+        ahead_is_all=ahead_is_all,
     )
+    others = await load_executions(engine, named_executions(facts), execution.namespace)
+    return explain(replace(facts, kinds={other.execution_id: other.execution_kind for other in others}))
 
 
 async def _with_declared_capabilities(engine: Context, execution: Execution) -> Execution:

@@ -1,0 +1,175 @@
+"""Explanations of an execution's state: what it waits for, until when, and what the reader can do.
+
+The sentences are for operators, so they contain no codes; programs read ``code`` and ``details``. If several
+reasons apply, only the first is reported. The functions in this package are pure: they use only the facts
+that ``engine.operations.explain`` collects.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
+from flowfabric.contracts.overlap import OverlapAction
+from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.explain.blockers import explain_blocked
+from flowfabric.core.explain.endings import explain_ended
+from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending
+from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
+from flowfabric.core.explain.workers import explain_active, explain_queued
+from flowfabric.core.records import execution_of_ticket
+from flowfabric.core.rules.flows.graph import cancels
+from flowfabric.core.rules.replays import replay_cap
+from flowfabric.core.state import first_blocker, is_terminal, public_state
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import Execution, JournalRecord
+
+
+def explain(facts: Facts) -> Explanation:
+    """Return the primary reason for an execution's current state."""
+    execution = facts.execution
+    reason = _primary_reason(facts)
+    if facts.next_try is not None:
+        reason = _with_next_try(reason, facts, facts.next_try)
+    if execution.rollback is not None:
+        reason = _with_rollback(reason, execution)
+    elif (
+        execution.deadline_at is not None and execution.deadline_at > facts.now and not is_terminal(execution)
+    ):
+        reason = _extended(
+            reason, f"The run expires {facts.when(execution.deadline_at)} unless it has ended."
+        )
+    if execution.lock is not None:
+        reason = _with_lock(reason, facts)
+    if execution.overlap is not None and execution.overlap.newest_id:
+        reason = _with_overlap(reason, execution)
+    if execution.hook_of:
+        sentence = f"It handles the failure of {facts.run(execution.hook_of)}."
+        reason = _extended(reason, sentence, hook_of=execution.hook_of)
+    elif execution.hook_ids:
+        sentence = f"Its latest failure hook is {facts.run(execution.hook_ids[-1])}."
+        reason = _extended(reason, sentence, failure_hook=execution.hook_ids[-1])
+    names = dict.fromkeys((*reason.names, *facts.kinds.values()))
+    return Explanation(
+        execution_id=execution.execution_id,
+        public_state=public_state(execution),
+        code=reason.code,
+        sentence=reason.sentence,
+        would_change_it=reason.advice,
+        details=reason.details,
+        names=tuple(name for name in names if repr(name) in reason.sentence),
+    )
+
+
+def named_executions(facts: Facts) -> list[str]:
+    """Return the ids of the other executions that an explanation may name."""
+    execution, lock = facts.execution, facts.lock
+    groups = child_ids(facts), upstream_ids(facts), execution.awaited_executions, facts.deadlock
+    ids = [execution_id for group in groups for execution_id in group[:RUNS_NAMED_MAX]]
+    if lock is not None and lock.holder:
+        ids.append(execution_of_ticket(lock.holder))
+    return list(dict.fromkeys(filter(None, (*ids, execution.hook_of, *execution.hook_ids[-1:]))))
+
+
+def _primary_reason(facts: Facts) -> Reason:
+    execution, flow = facts.execution, facts.flow
+    if execution.phase is LifecyclePhase.TERMINAL:
+        return explain_ended(facts)
+    if execution.phase is LifecyclePhase.ACTIVE:
+        return explain_active(facts)
+    if execution.phase is LifecyclePhase.SUSPENDED:
+        return explain_suspended(facts)
+    if flow is not None and flow.cancelled_at is not None and cancels(flow, execution):
+        return Reason(
+            WaitingReason.FLOW_CANCELLED,
+            f"About to be cancelled, because its flow was cancelled {facts.when(flow.cancelled_at)}.",
+            "Make sure that a worker or a server is running.",
+            {"flow_id": flow.flow_id, "cancelled_at": flow.cancelled_at, "reason": flow.cancel_reason},
+        )
+    blocker = first_blocker(execution)
+    return explain_queued(facts) if blocker is None else explain_blocked(facts, blocker)
+
+
+def _extended(reason: Reason, sentence: str, **details: Detail) -> Reason:
+    return replace(
+        reason, sentence=f"{reason.sentence} {sentence}".rstrip(), details=reason.details | details
+    )
+
+
+def _with_next_try(reason: Reason, facts: Facts, entry: JournalRecord) -> Reason:
+    failed, sentence = entry.failed_try, ""
+    assert failed is not None
+    if reason.code is not WaitingReason.NOT_DUE:
+        when = facts.soon(entry.wake_at or 0)
+        sentence = (
+            f"The step {facts.retried_step!r} is tried again {when}. "
+            f"Try {failed.number} failed{ending(failed.error)}"
+        )
+    reason = _extended(
+        reason, sentence, step=failed.step, failed_tries=failed.number, next_try_at=entry.wake_at
+    )
+    return replace(reason, names=(*reason.names, facts.retried_step))
+
+
+def _with_lock(reason: Reason, facts: Facts) -> Reason:
+    execution, lock = facts.execution, facts.lock
+    assert execution.lock is not None
+    holder = execution_of_ticket(lock.holder) if lock is not None and lock.holder else None
+    sentence, waiting = "", 0 if lock is None else lock.waiting
+    if lock is not None and lock.holder == execution.ticket:
+        queue = f", whose queue has {counted(waiting, 'run')}" if waiting else ""
+        sentence = f"It holds the lock {lock.name!r}{queue}."
+    reason = _extended(reason, sentence, lock=execution.lock.name, lock_holder=holder, lock_waiting=waiting)
+    if facts.deadlock:
+        chain = ", which waits for ".join(map(facts.run, facts.deadlock))
+        sentence = f"This is a deadlock: the run waits for {chain}, which waits for this run."
+        reason = replace(
+            _extended(reason, sentence, deadlock=facts.deadlock), advice="Cancel one of these runs."
+        )
+    return replace(reason, names=(*reason.names, execution.lock.name))
+
+
+def _with_overlap(reason: Reason, execution: Execution) -> Reason:
+    use = execution.overlap
+    assert use is not None
+    policy, summary, sentence = use.policy, str(use.policy.action), ""
+    if policy.action is OverlapAction.BATCH:
+        summary = f"batch with {use.items} of {policy.size} items"
+    elif policy.action is OverlapAction.DEBOUNCE:
+        summary = f"debounce of {use.submissions} submission{'s' * (use.submissions > 1)}"
+    if reason.code == WaitingReason.NOT_DUE and not execution.lease_epoch:
+        if use.items < policy.size:
+            sentence = f"It is a {summary}, and starts earlier with {policy.size - use.items} more."
+        elif policy.action is OverlapAction.DEBOUNCE:
+            sentence = f"It is a {summary}; another one replaces the input and restarts the wait."
+    if execution.has_unfit_input and use.items and use.submissions > 1 and not is_terminal(execution):
+        advice = (
+            f"{reason.advice} The input has the items of {use.submissions} submissions, so keep the right "
+            "ones. Under a codec, read it with `ReadRunArgs(execution_id=..., with_input=True)`."
+        )
+        reason = replace(reason, advice=advice)
+    return _extended(reason, sentence, overlap=summary)
+
+
+def _with_rollback(reason: Reason, execution: Execution) -> Reason:
+    rollback = execution.rollback
+    assert rollback is not None
+    progress, advice = "", reason.advice
+    if execution.compensations:
+        progress = f": {rollback.done} of {counted(execution.compensations, 'step')} undone"
+    if rollback.left:
+        progress += f", {rollback.left} left to its forks or its original"
+    if is_terminal(execution):
+        sentence = f"{reason.sentence} It was rolled back{progress}."
+        if not rollback.is_finished and execution.replay_count < replay_cap(execution):
+            advice = "To continue the rollback, replay the run from where it stopped (--keep-journal)."
+    else:
+        sentence = f"Rolling back{progress}. The run will then end as {rollback.outcome}. {reason.sentence}"
+        # An ordinary cancellation does not interrupt a rollback.
+        advice = advice.replace(", or cancel the run.", ".").replace(", or cancel it.", ".")
+        advice = f"{advice} To end the run without undoing the rest, cancel it with --no-rollback.".lstrip()
+    details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.compensations}
+    return replace(reason, sentence=sentence, advice=advice, details=details)

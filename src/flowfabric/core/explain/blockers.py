@@ -1,0 +1,163 @@
+"""Explanations of executions that no worker may claim yet."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.explaining import Detail, WaitingReason
+from flowfabric.contracts.states import BlockingReason
+from flowfabric.core.explain.endings import reason_words
+from flowfabric.core.explain.facts import Facts, Reason, counted, ending
+from flowfabric.core.explain.waits import explain_other_executions, explain_upstreams
+from flowfabric.core.explain.workers import (
+    capable_workers,
+    explain_missing_worker,
+    lane_gives_no_work,
+    worker_details,
+)
+from flowfabric.core.instants import duration_words
+from flowfabric.core.records import execution_of_ticket
+from flowfabric.core.vocabulary import BlockerKind, Continuation
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.quotas import QuotaPolicyLimits
+    from flowfabric.core.records import Blocker
+
+UNBLOCK_IT: Final = "Unblock the run through the API, or cancel it."
+"""The advice for an execution that was blocked manually."""
+_WAIT: Final = "Wait, or cancel the run."
+_RUN_A_PROCESS: Final = "Make sure that a worker or a server is running."
+_WINDOWS: Final = {1: "a second", 60: "a minute", 3_600: "an hour", 86_400: "a day"}
+
+
+def explain_blocked(facts: Facts, blocker: Blocker) -> Reason:
+    """Explain an execution by its first blocker."""
+    execution = facts.execution
+    details: dict[str, Detail] = {
+        "detail": blocker.detail or None,
+        "since": execution.last_transition_at,
+        "all_blockers": tuple(str(other.kind) for other in execution.blockers),
+    }
+    match blocker.kind:
+        case BlockerKind.OPERATOR:
+            sentence = f"Paused by an operator{ending(blocker.detail)}"
+            reason = Reason(WaitingReason.PAUSED_BY_OPERATOR, sentence, "Unpause the run, or cancel it.")
+        case BlockerKind.LANE:
+            reason = _by_lane(facts, blocker)
+        case BlockerKind.DEPENDENCIES:
+            return explain_upstreams(facts)
+        case BlockerKind.CHILDREN:
+            return explain_other_executions(facts, blocker, details)
+        case BlockerKind.SIBLINGS:
+            reason = Reason(
+                WaitingReason.SIBLINGS_FIRST,
+                f"Waiting for earlier children of its parent to end{ending(blocker.detail)}",
+                "Wait, or cancel the parent.",
+                {"parent_id": execution.parent_id},
+            )
+        case BlockerKind.TIME:
+            reason = _by_time(facts, blocker)
+        case BlockerKind.BUDGET:
+            aside = f" ({blocker.detail})" if blocker.detail else ""
+            is_manual = not (blocker.waits_for or execution.awaited_headroom)
+            advice = UNBLOCK_IT if is_manual else "Raise or reset the budget, or cancel the run."
+            sentence = f"Waiting for room in a budget{aside}."
+            reason = Reason(WaitingReason.BUDGET_EXHAUSTED, sentence, advice)
+        case BlockerKind.QUOTA:
+            reason = _by_quota(facts, blocker)
+        case BlockerKind.ROUTE:
+            reason = _by_route(facts, blocker)
+        case BlockerKind.LOCK:
+            reason = _by_lock(facts)
+    return Reason(reason.code, reason.sentence, reason.advice, reason.details | details, reason.names)
+
+
+def _by_lane(facts: Facts, blocker: Blocker) -> Reason:
+    name, lane = facts.execution.lane_id, facts.lane
+    sentence, advice = f"Blocked in the lane {name!r}{ending(blocker.detail)}", UNBLOCK_IT
+    if lane is not None and lane_gives_no_work(facts):
+        sentence = f"Waiting for the lane {name!r}, which is {lane.state}{ending(lane.reason or '')}"
+        advice = "Resume the lane."
+    return Reason(WaitingReason.LANE_NOT_OPEN, sentence, advice, {"lane_id": name}, (name,))
+
+
+def _by_time(facts: Facts, blocker: Blocker) -> Reason:
+    execution, until = facts.execution, blocker.until_ms or 0
+    is_ahead, attempt = until > facts.now, execution.attempt
+    names: tuple[str, ...] = ()
+    subject, verb, cause = "Sleeping. The run", "continue", ""
+    if facts.next_try is not None and (failed := facts.next_try.failed_try) is not None:
+        names = (facts.retried_step,)
+        subject, verb = f"Waiting to retry the step {facts.retried_step!r}. Try {failed.number + 1}", "start"
+        hint = ", as the provider asked" if failed.is_hinted else ""
+        cause = f"{hint}. Try {failed.number} failed{ending(failed.error)}"
+    elif blocker.reason is BlockingReason.WAITING_FOR_RETRY_BACKOFF:
+        subject, verb = f"Waiting to retry. Attempt {execution.attempt_count + 1}", "start"
+        failure = reason_words(attempt.failure_reason if attempt else execution.retry_reason)
+        cause = f". Attempt {execution.attempt_count} failed{ending(failure)}"
+    elif execution.continuation is not Continuation.RESUME:
+        subject, verb = "Waiting for its start time. The run", "start"
+    sentence = (
+        f"{subject} {f'{verb}s' if is_ahead else f'was due to {verb}'} {facts.when(until)}{cause or '.'}"
+    )
+    advice = _WAIT if is_ahead else _RUN_A_PROCESS
+    return Reason(WaitingReason.NOT_DUE, sentence, advice, {"until_ms": until}, names)
+
+
+def _by_quota(facts: Facts, blocker: Blocker) -> Reason:
+    advice = "Wait, or raise the quota's limits." if blocker.waits_for else UNBLOCK_IT
+    if (quota := facts.quota) is None:
+        aside = f" ({blocker.detail})" if blocker.detail else ""
+        return Reason(WaitingReason.QUOTA_EXHAUSTED, f"Waiting for a quota{aside}.", advice)
+    name = quota.name or quota.quota_policy_id
+    sentence = f"Waiting for the quota {name!r}. {_key_usage(facts, quota)}"
+    return Reason(WaitingReason.QUOTA_EXHAUSTED, sentence, advice, {}, (name, facts.execution.quota_key))
+
+
+def _key_usage(facts: Facts, quota: QuotaPolicyLimits) -> str:
+    key, seconds = f"The key {facts.execution.quota_key!r}", quota.window_seconds
+    if (next_at := quota.window_full_until) is not None and facts.execution.counts_in_window:
+        window = _WINDOWS.get(seconds) or f"in {duration_words(seconds * 1_000)}"
+        limit = counted(quota.max_requests_per_window, "start")
+        return f"{key} has used its {limit} {window}. The next is free {facts.soon(next_at)}."
+    if 0 < quota.max_concurrent <= quota.active:
+        return f"{key} has {counted(quota.active, 'run')} in progress, and may have {quota.max_concurrent:,}."
+    return f"{key} has earlier runs, which come first."
+
+
+def _by_route(facts: Facts, blocker: Blocker) -> Reason:
+    if (at := blocker.until_ms) is not None:
+        # The cause may also be an outage of a codec or of a dependency, which only the detail tells.
+        advice = "Fix the cause. If it is the code, deploy code that fits, which continues the run at once."
+        if facts.execution.has_unfit_input:
+            advice = "Replay the run with a corrected input, or deploy code that fits."
+        return Reason(
+            WaitingReason.NO_CAPABLE_WORKER,
+            f"Held back, because a worker could not continue the run{ending(blocker.detail)} "
+            f"It is tried again {facts.soon(at)}.",
+            advice,
+            {"until_ms": at, "times": facts.execution.held_back_count},
+        )
+    if not capable_workers(facts):
+        return explain_missing_worker(facts)
+    sentence, advice = "Blocked because no worker could run it. A capable worker is now available", UNBLOCK_IT
+    if blocker.check_at is not None:
+        sentence, advice = f"{sentence}, and takes it within seconds", _WAIT
+    return Reason(WaitingReason.NO_CAPABLE_WORKER, f"{sentence}.", advice, worker_details(facts))
+
+
+def _by_lock(facts: Facts) -> Reason:
+    execution, lock = facts.execution, facts.lock
+    assert execution.lock is not None
+    name = execution.lock.name
+    if lock is None or lock.holder in ("", execution.ticket):
+        sentence = f"About to get the lock {name!r}."
+        return Reason(WaitingReason.LOCK_HELD, sentence, _RUN_A_PROCESS, {}, (name,))
+    return Reason(
+        WaitingReason.LOCK_HELD,
+        f"Waiting for the lock {name!r}, which {facts.run(execution_of_ticket(lock.holder))} holds. "
+        f"The lock's queue has {counted(lock.waiting, 'run')}.",
+        "Wait for the holder to end, or cancel it.",
+        {},
+        (name,),
+    )

@@ -1,0 +1,133 @@
+"""The input and the output of an explanation, and the phrases that all explanations share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric.contracts.explaining import Detail, WaitingReason
+from flowfabric.contracts.flows import EdgeSnapshot
+from flowfabric.contracts.quotas import QuotaPolicyLimits
+from flowfabric.core.instants import relative_words
+from flowfabric.core.records import (
+    ChildGroup,
+    CompensatingChildren,
+    Execution,
+    Flow,
+    JournalRecord,
+    Lane,
+    Lock,
+    Suspension,
+    Waitpoint,
+    WorkerRegistration,
+)
+from flowfabric.core.roles import shown_parts, step_title
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+NAMES_SHOWN_MAX: Final = 20
+"""The maximum number of signals, executions or capabilities that an explanation lists."""
+RUNS_NAMED_MAX: Final = 3
+"""The maximum number of executions that a sentence names."""
+
+
+class Facts(msgspec.Struct, frozen=True, kw_only=True):
+    """An execution and the related records that are needed to explain its state."""
+
+    execution: Execution
+    now: int
+    flow: Flow | None = None
+    lane: Lane | None = None
+    open_edges: tuple[EdgeSnapshot, ...] = ()
+    """The incoming flow edges whose upstream execution has not ended."""
+    cause: Execution | None = None
+    """The failed or cancelled execution that caused this execution to be skipped, if any."""
+    child_groups: tuple[ChildGroup, ...] = ()
+    """The child groups that the execution waits for."""
+    compensating_children: CompensatingChildren | None = None
+    """The children that must roll back before the execution's own rollback can start."""
+    suspension: Suspension | None = None
+    mailbox: Waitpoint | None = None
+    """The waitpoint that buffers incoming signals until a wait consumes them."""
+    waitpoints: tuple[Waitpoint, ...] = ()
+    """The execution's open waitpoints."""
+    next_try: JournalRecord | None = None
+    """The journal entry of a step's failed try, if the execution is waiting to retry that step."""
+    workers: tuple[WorkerRegistration, ...] = ()
+    """The live registered workers that claim from the execution's lane, up to a limit."""
+    quota: QuotaPolicyLimits | None = None
+    """The limits and usage of the execution's quota key, if it is waiting for that quota."""
+    lock: Lock | None = None
+    deadlock: tuple[str, ...] = ()
+    """The ids of the executions through which this execution waits for itself."""
+    ahead: int = 0
+    """The number of executions ahead of this execution in its lane, up to a limit."""
+    ahead_is_all: bool = True
+    """Whether ``ahead`` is the exact count rather than a lower bound."""
+    kinds: dict[str, str] = {}
+    """The kinds of the other executions that the explanation may name, by id."""
+
+    @property
+    def retried_step(self) -> str:
+        """The name of the step of ``next_try``, without its branch."""
+        failed = None if self.next_try is None else self.next_try.failed_try
+        return "" if failed is None else step_title(shown_parts(failed.step)[1])
+
+    def when(self, at: int) -> str:
+        """Describe a time relative to now, such as ``in 14 days`` or ``5 minutes ago``."""
+        return relative_words(at, self.now)
+
+    def soon(self, at: int) -> str:
+        """Describe a time that is yet to come, even if a duty is late in acting on it."""
+        return self.when(max(at, self.now + 1))
+
+    def run(self, execution_id: str) -> str:
+        """Name another execution by its kind, if that is known, and its id."""
+        kind = self.kinds.get(execution_id)
+        return execution_id if kind is None else f"{kind!r} ({execution_id})"
+
+    def runs(self, execution_ids: Sequence[str], total: int | None = None) -> str:
+        """Name the first few of some executions, and count the others."""
+        named = [self.run(execution_id) for execution_id in execution_ids[:RUNS_NAMED_MAX]]
+        return listing(named, total or len(execution_ids))
+
+
+class Reason(msgspec.Struct, frozen=True):
+    """A reason code with its human-readable explanation."""
+
+    code: WaitingReason
+    sentence: str
+    advice: str
+    """What the reader can do, in the imperative."""
+    details: dict[str, Detail] = {}
+    names: tuple[str, ...] = ()
+    """The user's names that the sentence is about."""
+
+
+def listing(phrases: Sequence[str], total: int = 0) -> str:
+    """Join phrases with commas and "and". If ``total`` is larger than their number, count the rest.
+
+    >>> listing(["a"]), listing(["a", "b", "c"]), listing(["a", "b"], 1_002)
+    ('a', 'a, b and c', 'a, b and 1,000 more')
+    """
+    shown = list(phrases[:NAMES_SHOWN_MAX])
+    if rest := max(total, len(phrases)) - len(shown):
+        shown.append(f"{rest:,} more")
+    return f"{', '.join(shown[:-1])} and {shown[-1]}" if shown[1:] else "".join(shown)
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with a noun whose plural is regular."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def ending(text: str) -> str:
+    """Return the end of a sentence: a colon and a stored text, if there is one, and one full stop.
+
+    >>> ending(""), ending("no stock"), ending("No stock.")
+    ('.', ': no stock.', ': No stock.')
+    """
+    text = text.strip()
+    return f": {text}{'' if text[-1] in '.!?' else '.'}" if text else "."
