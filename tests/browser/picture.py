@@ -1,4 +1,4 @@
-"""Renews the picture in the manual: ``python -m tests.browser.picture``.
+"""Renews the pictures in the manual: ``python -m tests.browser.picture``.
 
 The shop works for a simulated hour, so that the overview has a chart.
 """
@@ -12,16 +12,18 @@ from playwright.async_api import async_playwright
 
 from flowfabric import FlowFabric
 from flowfabric.server import ServerOptions, Service, make_app
+from flowfabric.stores.urls import store_for
 from flowfabric.testing import simulate
 from tests.browser.chromium import FLAGS, find_chromium
 from tests.project.tree import ROOT
-from tests.server.shop import Shop, order
+from tests.server.shop import Shop, address_of, order
+from tests.server.stories import SkippingClock, Stories
 
 OUTAGES = {*range(17, 22), *range(44, 49)}
 """The minutes in which the mail server is down."""
 
 
-async def main():
+async def overview():
     shop, chance, number = Shop(FlowFabric("memory://", namespace="shop")), random.Random(1), 73_000
     shop.pace_s = 0
     async with simulate(shop.ff, lanes=("default", "mail", "catalogue")) as sim:
@@ -34,21 +36,37 @@ async def main():
         await shop.ff.submit("import_prices", "12,5O")
         await shop.ff.submit_many("transcribe_call", range(4), lane="audio")
         await sim.advance(50)
-        transport = httpx.ASGITransport(make_app(Service(sim.engine, ServerOptions())))
-        async with httpx.AsyncClient(transport=transport) as client, async_playwright() as playwright:
+        await photograph(sim.engine, "/ui/", "page.png", 640)
 
-            async def answer(route):
-                response = await client.get(route.request.url)
-                await route.fulfill(body=response.content, content_type=response.headers["content-type"])
 
-            browser = await playwright.chromium.launch(executable_path=find_chromium(), args=FLAGS)
-            page = await browser.new_page(viewport={"width": 1240, "height": 640}, java_script_enabled=False)
-            await page.route("**", answer)
-            await page.goto("http://localhost/ui/")
-            await page.screenshot(path=ROOT / "docs/page.png")
-            await browser.close()
+async def timeline():
+    clock, store = SkippingClock(), store_for("memory://")
+    clock.attach(store)
+    stories = Stories(FlowFabric(store=store, namespace="support"), clock, pace_s=0.1)
+    async with stories.ff, stories.ff.worker():
+        await photograph(stories.ff.engine, address_of(await stories.agent()), "timeline.png", 600)
+
+
+async def photograph(engine, address, name, height):
+    """Take a picture of a page, with the first row that is folded unfolded."""
+    transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions())))
+    async with httpx.AsyncClient(transport=transport) as client, async_playwright() as playwright:
+
+        async def answer(route):
+            response = await client.get(route.request.url)
+            await route.fulfill(body=response.content, content_type=response.headers["content-type"])
+
+        browser = await playwright.chromium.launch(executable_path=find_chromium(), args=FLAGS)
+        page = await browser.new_page(viewport={"width": 1240, "height": height}, java_script_enabled=False)
+        await page.route("**", answer)
+        await page.goto(f"http://localhost{address}")
+        for toggle in (await page.locator(".toggle[aria-expanded=false]").all())[:1]:
+            await page.goto(f"http://localhost{(await toggle.get_attribute('href')).partition('#')[0]}")
+        await page.screenshot(path=ROOT / "docs" / name)
+        await browser.close()
 
 
 if __name__ == "__main__":
     logging.disable()
-    asyncio.run(main())
+    asyncio.run(overview())
+    asyncio.run(timeline())

@@ -19,8 +19,9 @@ HIDE = """hidden => {
 async def test_a_refresh_keeps_the_focus_the_open_step_and_the_output(open_page, shop):
     run = await shop.reply()
     page = await open_page(address_of(run))
-    step = page.locator("summary", has_text="read ticket")
+    step = page.locator("#timeline .row", has_text="read ticket")
     await step.click()
+    await expect(page.locator("#selection")).to_be_visible()
     for word in ("<b>Your", " lamp"):
         shop.words.put_nowait(word)
     await expect(page.locator("#output")).to_have_text("<b>Your lamp")

@@ -64,11 +64,11 @@ async def test_a_running_step_and_its_logs_appear_without_a_reload(open_page, sh
     async with shop.ff.worker(lanes=("slow",), lease_ttl_ms=6_000, drain_timeout_s=0.01):
         page = await open_page(address_of(await reach(await shop.ff.submit(upload), "active")))
         begin.set()
-        await expect(page.locator("#running")).to_contain_text(f"In step {MARKUP}")
-        await expect(page.locator("#timeline span.run")).to_contain_text(MARKUP)
+        await expect(page.locator("#explanation b")).to_have_text(MARKUP)
+        await expect(page.locator("#timeline .call:has(small.run)")).to_contain_text(MARKUP)
         await expect(page.locator("#logs")).to_contain_text("still sending")
         finish.set()
-        await expect(page.locator("#running")).to_have_count(0)
+        await expect(page.locator("#explanation")).to_have_count(0)
 
 
 @in_every_setting

@@ -354,14 +354,15 @@ def shown_parts(name: str) -> tuple[str, str]:
     return unescape(path).removesuffix(" > "), unescape(own)
 
 
-def step_title(own: str) -> str:
-    """Return a step's own name for people, who know a compensation by the name that they gave it.
+def step_title(name: str) -> str:
+    """Return a call's own name for people, who know a compensation by the name that they gave it.
 
     >>> step_title("on_rollback refund[0] done"), step_title("charge")
     ('refund', 'charge')
     """
+    own = split(name)[1]
     owner = owner_of(own) if attachment_role(own) is Role.UNDO else None
-    return own if owner is None else owner[0].removeprefix("on_rollback ")
+    return unescape(own if owner is None else owner[0].removeprefix("on_rollback "))
 
 
 def attachment_role(name: str) -> Role | None:

@@ -12,7 +12,10 @@ from tests.core.explain.situations import SITUATIONS
 
 TABLE = tomllib.loads(Path(__file__).with_name("sentences.toml").read_text())
 EXPLAINED = {name: explain(facts) for name, facts in SITUATIONS.items()}
-IMPERATIVES = "Answer|Approve|Cancel|Check|Fix|Look|Make sure|Raise|Replay|Resume|Send|Start|Submit|To|Unblock|Unpause|Wait"
+IMPERATIVES = (
+    "Answer|Approve|Cancel|Check|Fix|Look|Make sure|Raise|Replay|Resume|Send|Start|Submit|To|"
+    "Unblock|Unpause|Wait"
+)
 
 
 def written(explanation):

@@ -218,7 +218,7 @@ async def test_the_slowest_steps_come_first_and_tags_are_no_step(client, ff, sim
 
     run = await ran(crawl)
     page = await read(client, address_of(run))
-    assert "set tags 0 ms" in text(page, "timeline")
+    assert "tags" not in text(page, "timeline")
     steps = await read(client, link(page, "Slowest steps"))
     slowest = [
         f"{one.number} {one.name} {duration(one.duration_ms)}" for one in await run.steps(order="slowest")
@@ -228,10 +228,9 @@ async def test_the_slowest_steps_come_first_and_tags_are_no_step(client, ff, sim
 
 
 @everywhere
-async def test_failed_children_come_first_and_once(client, ran, monkeypatch):
-    monkeypatch.setattr("flowfabric.server.ui.execution.CHILDREN_SHOWN", 2)
+async def test_failed_children_are_listed_once(client, ran, monkeypatch):
     page = await read(client, address_of(await ran("send_all", ["1", "x", "3", "y"])))
-    assert re.findall("failed|completed", text(page, "children")) == ["failed", "failed", "completed"]
+    assert re.findall("failed|completed", text(page, "children")) == ["failed", "failed"]
     monkeypatch.setattr("flowfabric.server.ui.execution.FAILED_CHILDREN_SHOWN", 1)
     page = await read(client, address_of(await ran("send_all", ["x", "y"])))
     assert text(await read(client, link(page, "All failed children"))).startswith("2 executions failed")

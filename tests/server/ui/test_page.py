@@ -8,7 +8,7 @@ from contextlib import suppress
 import httpx
 import pytest
 
-from flowfabric import FlowFabric, Retry
+from flowfabric import FlowFabric
 from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_uuid4
@@ -223,7 +223,7 @@ async def test_a_wrong_address_gets_a_page_that_says_so(client, shop):
     for address in (
         *("/ui/nothing", "/ui/?since=soon", "/ui/executions/7", f"/ui/flows/{new_uuid4()}", "/ui/schedule"),
         *(f"/ui/executions?{name}=x" for name in ("state", "version", "flow", "cursor")),
-        *(f"{execution}?{name}=x" for name in ("attempt", "frame", "steps", "events", "cursor")),
+        *(f"{execution}?{name}=x" for name in ("attempt", "frame", "events", "row", "open", "closed")),
         "/ui/live/inbox?after=%0A",
     ):
         answer = await client.get(address)
@@ -259,41 +259,15 @@ async def run_alone(shop, function, **options):
     return address_of(run)
 
 
-def bars(page):
-    return re.findall(r'<span class="[a-z ]*">(.*?) <small>', page)
-
-
-async def test_the_timeline_has_branches_in_lanes_and_tries_and_the_rollback(client, shop):
-    async def trip(task, data: bytes):
-        async def book(what):
-            await task.step(f"find {what}", asyncio.sleep, 0.002)
-            await task.step(f"book {what}", asyncio.sleep, 0.002)
-
-        def pay():
-            raise Retry("declined", after=0.002)
-
-        await task.gather(book("bed"), book("seat"))
-        await task.on_rollback("unbook", str)
-        await task.with_options(retries=1).step("pay", pay)
-
-    shown = " | ".join(bars(await read(client, await run_alone(shop, trip))))
-    for part in ("find bed | book bed", "find seat | book seat", "pay, try 1 | pay, try 2", "unbook done"):
-        assert part in shown
-
-
-async def test_long_journals_and_outputs_come_in_pages(client, shop, monkeypatch):
-    monkeypatch.setattr("flowfabric.server.ui.execution.STEPS_SHOWN", 2)
+async def test_long_outputs_come_in_pages(client, shop, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.execution.OUTPUT_READS_MAX", 1)
 
     async def long(task, data: bytes):
-        for name in "abc":
-            await task.step(name, asyncio.sleep, 0.002)
         for number in range(101):
             await task.emit("line", number)
 
     page = await read(client, await run_alone(shop, long))
-    earlier, later = (link for link in addresses(page, "href") if re.search(r"\?(steps|frame)=", link))
-    assert (bars(page), bars(await read(client, earlier))) == (["b", "c"], ["a"])
+    [later] = (link for link in addresses(page, "href") if "?frame=" in link)
     assert "line: 99\n</pre>" in page
     assert ">line: 100\n</pre>" in await read(client, later)
 

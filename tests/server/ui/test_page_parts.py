@@ -1,4 +1,4 @@
-"""The web page's own calculations: boxes of graphs, the axis of timelines, and labels."""
+"""The web page's own calculations: boxes of graphs and labels."""
 
 import hashlib
 from importlib.resources import files
@@ -8,7 +8,6 @@ import pytest
 from flowfabric.contracts.flows import FlowGraph, FlowMemberInfo, GraphEdge
 from flowfabric.server.ui.flows import boxes_of
 from flowfabric.server.ui.formats import payload, summary
-from flowfabric.server.ui.timeline import Bar, lay_out
 
 
 def boxes(edges, failed=()):
@@ -41,13 +40,6 @@ def test_many_parallel_chains_are_drawn_as_one():
         ("fetch 0", 200, []),
         ("parse 0", 200, [0]),
     ]
-
-
-@pytest.mark.parametrize(("wait_ms", "width"), [(20, 9), (86_400_000, 33)])
-def test_a_wait_takes_its_share_of_the_axis_up_to_a_third(wait_ms, width):
-    wait = Bar(key="", name="", start=200, end=200 + wait_ms, is_wait=True)
-    lay_out([Bar(key="", name="", start=0, end=200), wait])
-    assert (wait.left, wait.width) == (99 - width, width)
 
 
 @pytest.mark.parametrize(

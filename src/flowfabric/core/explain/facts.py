@@ -22,7 +22,7 @@ from flowfabric.core.records import (
     Waitpoint,
     WorkerRegistration,
 )
-from flowfabric.core.roles import shown_parts, step_title
+from flowfabric.core.roles import step_title
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -73,7 +73,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     def retried_step(self) -> str:
         """The name of the step of ``next_try``, without its branch."""
         failed = None if self.next_try is None else self.next_try.failed_try
-        return "" if failed is None else step_title(shown_parts(failed.step)[1])
+        return "" if failed is None else step_title(failed.step)
 
     def when(self, at: int) -> str:
         """Describe a time relative to now, such as ``in 14 days`` or ``5 minutes ago``."""

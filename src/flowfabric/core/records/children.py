@@ -151,3 +151,8 @@ def child_id(parent_id: str, parent_created_at: int, number: int) -> str:
     partition, _, parent_uuid = parent_id.rpartition(":")
     # The id ends with the child's number, so siblings created in the same millisecond queue in order.
     return f"{partition}:{str(uuid.uuid5(uuid.UUID(parent_uuid), str(parent_created_at)))[:-8]}{number:08x}"
+
+
+def child_number(execution_id: str) -> int:
+    """Return the number from which ``child_id`` has derived a child's id."""
+    return int(execution_id[-8:], 16)

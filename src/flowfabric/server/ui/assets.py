@@ -17,6 +17,8 @@ ASSETS: Final = {
     "icon.svg": "image/svg+xml",
     "page.css": "text/css",
     "page.js": "text/javascript",
+    "timeline.css": "text/css",
+    "timeline.js": "text/javascript",
     "graph.js": "text/javascript",
     "vendor/idiomorph.min.js": "text/javascript",
     "vendor/dagre.min.js": "text/javascript",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 from zoneinfo import ZoneInfo
@@ -102,6 +102,31 @@ def duration(length_ms: int) -> str:
     if length_ms < 1_000:  # noqa: PLR2004 - a second
         return f"{max(0, length_ms)} ms"
     return f"{length_ms / 1_000:.1f} s" if length_ms < 10_000 else _whole_units(length_ms)  # noqa: PLR2004 - 10 s
+
+
+def elapsed(length_ms: int, units: int = 2) -> str:
+    """Format a duration in its largest units. Seconds have decimals if there is room for them.
+
+    >>> elapsed(90), elapsed(1_500), elapsed(90_000), elapsed(266_400_092), elapsed(3_723_400, 4)
+    ('90 ms', '1.5 s', '1 min 30 s', '3 d 2 h', '1 h 2 min 3 s')
+    """
+    if length_ms < 1_000:  # noqa: PLR2004 - a second
+        return f"{max(0, length_ms)} ms"
+    if length_ms < 59_950:  # noqa: PLR2004 - rounds to less than a minute
+        return f"{length_ms / 1_000:.{units + 1}g} s"
+    shown = [pair for pair in _UNITS if pair[0] <= max(length_ms, 60_000)][:units]
+    rest, parts = round(length_ms / shown[-1][0]) * shown[-1][0], []
+    for size, unit in _UNITS:
+        count, rest = divmod(rest, size)
+        parts += [f"{count:,} {unit}"] if count else []
+    return " ".join(parts)
+
+
+def stressed(sentence: str, names: Sequence[str]) -> list[tuple[str, str]]:
+    """Split an explanation into texts, each with the quoted name that follows it, without the quotes."""
+    quoted = {repr(name): name for name in sorted(names, key=len, reverse=True)}
+    parts = re.split(f"({'|'.join(map(re.escape, quoted))})", sentence) if quoted else [sentence]
+    return list(zip(parts[::2], [*map(quoted.__getitem__, parts[1::2]), ""], strict=True))
 
 
 def relative(at: int, now: int) -> str:

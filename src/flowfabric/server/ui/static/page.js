@@ -21,6 +21,7 @@ async function show(address, { body, form, refresh } = {}) {
     const response = await fetch(address, body ? { method: "POST", body, keepalive } : { signal, headers });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const main = one("#main", page), url = new URL(response.url);
+    if (!body) url.hash = new URL(address, location).hash;
     if (url.pathname.endsWith("/ui/sign-in") || (refresh && response.status === 404)) return location.reload();
     if (!main || (refresh && !response.ok)) throw new Error(response.statusText);
     if (one("#dialog-title", main)) return openDialog(main);
@@ -54,6 +55,11 @@ function merge(page) {
     beforeAttributeUpdated: (name) => name !== "open" && name !== "style",
   };
   for (const id of ["#nav", "#find", "#main"]) Idiomorph.morph(one(id), one(id, page), { callbacks });
+  // A search or a form may lead to a page that has files of its own, which are marked.
+  for (const sheet of all("link[data-own]", page)) {
+    if (!one(`[href="${sheet.getAttribute("href")}"]`, document.head)) document.head.append(sheet);
+  }
+  for (const script of all("script[data-own]", page)) import(script.getAttribute("src"));
   document.title = page.title;
   shown = location.pathname + location.search;
   if (!keepsStream) listen(live);
@@ -181,7 +187,7 @@ addEventListener("click", (event) => {
   const control = event.target.closest("a, button");
   for (const menu of all(".menu[open]")) menu.open = menu.contains(event.target);
   if (!control || event.ctrlKey || event.metaKey || event.shiftKey) return;
-  if (control.matches("[data-dialog]")) show(control.href);
+  if (control.matches("[data-dialog], [data-in-place]")) show(control.href);
   else if (control.matches("dialog [data-close]")) dialog.close();
   else if (control.matches(".undo button") && answers.has(control.form)) {
     control.form.classList.remove("pending");

@@ -1,0 +1,62 @@
+"""The events on an execution's page, in words. Those about leases are listed apart."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.contracts.events import (
+    AnyEvent,
+    CompletionEvent,
+    Family,
+    LeaseChange,
+    LeaseEvent,
+    ListEventsArgs,
+    SignalEvent,
+    TagEvent,
+)
+from flowfabric.contracts.states import TerminalOutcome
+from flowfabric.core.rules.signals.timeouts import TIMEOUT_SIGNAL
+
+if TYPE_CHECKING:
+    from flowfabric.server.ui.request import PageRequest
+    from flowfabric.server.ui.routing import Context
+
+EVENTS_READ: Final = 500
+"""The number of events on one page. It is high because most are lease renewals, which are not shown."""
+
+
+async def read_events(request: PageRequest) -> Context:
+    """Build the template context for the events after the cursor in the ``events`` query parameter."""
+    listed = await request.read(
+        ListEventsArgs(execution_id=request.execution_id, cursor=request.query("events"), limit=EVENTS_READ)
+    )
+    events, leases = [], []
+    for event in listed.events:
+        if not isinstance(event, LeaseEvent):
+            events.append((event.at_ms, *_describe(event)))
+        elif event.change is not LeaseChange.RENEWED:
+            detail = event.worker_instance_id, (event.reason or "").replace("_", " ")
+            leases.append((event.at_ms, f"lease {event.change}", ", ".join(filter(None, detail))))
+    return {"events": events, "lease_events": leases, "later_events": listed.next_cursor}
+
+
+def _describe(event: AnyEvent) -> tuple[str, str]:
+    match event:
+        case CompletionEvent():
+            return "completed" if event.outcome is TerminalOutcome.SUCCESS else event.outcome, ""
+        case SignalEvent():
+            is_timeout = event.signal_name == TIMEOUT_SIGNAL
+            return (
+                ("a wait timed out", "")
+                if is_timeout
+                else (f"signal {event.signal_name}", event.source_identity)
+            )
+        case TagEvent():
+            return f"tags {event.change}", ", ".join(event.changed)
+    assert not isinstance(event, LeaseEvent)
+    details = (event.data.get(name) for name in ("actor", "reason"))
+    detail = ": ".join(str(detail) for detail in details if detail)
+    # An operator's reason is text, but the engine's is a code.
+    if event.family is not Family.OPERATOR:
+        detail = "" if detail == event.name else detail.replace("_", " ")
+    return event.name.replace("_", " "), detail

@@ -1,0 +1,279 @@
+"""The words of a row: what kind of call it is, its name, and its outcome or what it waits for."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric.contracts.states import WaitpointState
+from flowfabric.contracts.steps import RunningStep
+from flowfabric.core.coded_payloads import describe
+from flowfabric.core.conditions import OPERATOR_ONLY_NAME, TIMEOUT_ONLY_NAME
+from flowfabric.core.explain.endings import reason_words
+from flowfabric.core.explain.facts import listing
+from flowfabric.core.instants import relative_words
+from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
+from flowfabric.core.roles import Role, is_digest, role_of, step_title
+from flowfabric.core.rules.journal import journal_entry
+from flowfabric.core.state import public_state
+from flowfabric.server.ui.formats import amounts, look
+from flowfabric.server.ui.timeline.calls import ROLLBACK
+from flowfabric.server.ui.timeline.spans import FAILED_OUTCOMES, Activity, is_awaited, item_spans
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import ChildGroup, Execution
+    from flowfabric.server.ui.timeline.calls import Item, Node
+    from flowfabric.server.ui.timeline.story import Story
+
+_APPROVAL: Final = "approval"
+
+
+class Caption(msgspec.Struct, kw_only=True):
+    """A row's text. ``step`` and ``detail`` have these names because such fields are masked for readers."""
+
+    prefix: str = ""
+    """The kind of call, unless it is a step."""
+    step: str = ""
+    """The name that the user has chosen."""
+    count: int = 0
+    detail: str = ""
+    tone: str = ""
+    until: int | None = None
+    """The time of the timeout or of the wake-up, for a wait that is open."""
+
+
+def caption_of(story: Story, node: Node) -> Caption:
+    """Return the caption of a call, a branch or a fold."""
+    if node.members:
+        return _fold(story, node)
+    segment = node.path[-1]
+    if segment == ROLLBACK:
+        rollback = story.execution.rollback
+        done = f"{rollback.done} of {story.execution.compensations} undone" if rollback else ""
+        return Caption(prefix="Rollback", detail=done)
+    if segment.is_branch:
+        name = group_name(segment.name) or segment.name
+        return Caption(prefix=f"Branch {segment.number + 1} of", step=name)
+    name, own = step_title(segment.name), node.own
+    if is_digest(name):  # Only a result stores the full name.
+        name = "a call with a long name"
+    for item in reversed(own):
+        if isinstance(item.source, Waitpoint):
+            return _unanswered(story, item.source, name)
+        if (group := story.groups.get(item.key)) is not None:
+            return _children(story, group, name)
+        if isinstance(entry := item.source, JournalRecord) and item.attachment is None:
+            if role_of(entry) is Role.WAIT:
+                return _answered(own, entry, name)
+            if role_of(entry) is Role.SLEEP:
+                return _sleep(story, item, entry, name)
+    return _step(story, node, name)
+
+
+def group_name(branch_name: str) -> str:
+    """Return the name of the ``gather``, ``race`` or ``map`` that a branch belongs to, or an empty string."""
+    return branch_name.rpartition("[")[0] if branch_name.endswith("]") else ""
+
+
+def child_caption(story: Story, child: Execution) -> Caption:
+    """Return the caption of one child."""
+    style, spent = look(public_state(child)), amounts(story.spent.get(child.execution_id, {}))
+    has_failed = child.outcome in FAILED_OUTCOMES
+    state = f"{style.word}: {reason_words(child.failure_reason)}" if has_failed else style.word
+    details = ("" if state == "completed" else state, spent)
+    return Caption(prefix="Child", step=child.execution_kind, detail=_joined(*details), tone=style.tone)
+
+
+def _fold(story: Story, node: Node) -> Caption:
+    if not node.fold_name:
+        caption = Caption(prefix="Other calls")
+    elif node.path[-1].is_branch:
+        caption = Caption(prefix="Branches of", step=group_name(node.fold_name) or node.fold_name)
+    else:
+        first = caption_of(story, node.members[0])
+        prefix = first.prefix if first.prefix in ("Child", "Children", "Signal", "Sleep") else ""
+        name = step_title(node.fold_name)
+        name = name.partition(" ")[2] if prefix.startswith("Child") else name
+        caption = Caption(prefix=prefix, step="" if (prefix, name) == ("Sleep", "sleep") else name)
+    tries = sum(item.attachment is Role.TRY for item in node.items)
+    failures = sum(item.attachment is Role.FAILURE for item in node.items)
+    caption.count, caption.tone = len(node.members), "bad" if failures else ""
+    caption.detail = _joined(
+        failures and f"{failures:,} failed", tries and f"{tries:,} failed {_tries(tries)}"
+    )
+    return caption
+
+
+def _step(story: Story, node: Node, name: str) -> Caption:
+    own, spent = node.own, cost_of(story, node)
+    spans = [span for item in own if item.source is not None for span in item_spans(story, item)]
+    tries = sum(item.attachment is Role.TRY or isinstance(item.source, FailedSpan) for item in own)
+    tries += sum(
+        item.attachment is Role.FAILURE and getattr(item.source, "started_at", None) is not None
+        for item in own
+    )
+    caption = Caption(step=name)
+    if any(isinstance(item.source, RunningStep) for item in own):
+        caption.detail, caption.tone = f"running, try {tries + 1}" if tries else "running", "run"
+    elif any(item.attachment is None and isinstance(item.source, JournalRecord) for item in own):
+        caption.detail = f"succeeded on try {tries + 1}" if tries else ""
+    elif any(span.activity is Activity.AWAITED for span in spans):
+        caption.until = max(getattr(item.source, "wake_at", None) or 0 for item in own)
+        caption.detail, caption.tone = (
+            f"try {tries + 1} starts {relative_words(caption.until, story.now)}",
+            "ask",
+        )
+    elif spans:
+        error = next(filter(None, (error_of(story, item) for item in reversed(own))), "")
+        failed = f"failed {tries} times" if tries > 1 else "failed"
+        caption.detail, caption.tone = _joined(failed, error), "bad"
+    caption.detail = _joined(caption.detail, amounts(spent))
+    return caption
+
+
+def cost_of(story: Story, node: Node) -> dict[str, int]:
+    """Return what a step has spent itself."""
+    return next((story.step_costs.get(f"{item.call[0]}[{item.call[1]}]", {}) for item in node.own), {})
+
+
+def _sleep(story: Story, item: Item, entry: JournalRecord, name: str) -> Caption:
+    [span] = item_spans(story, item)
+    caption, wake_at = Caption(prefix="Sleep", step="" if name == "sleep" else name), entry.wake_at or 0
+    if span.activity is Activity.AWAITED:
+        caption.prefix, caption.until = "Sleeping", wake_at
+        caption.detail = f"ends {relative_words(wake_at, story.now)}"
+    elif span.end < wake_at:
+        caption.detail = "cancelled"
+    return caption
+
+
+def _answered(own: list[Item], entry: JournalRecord, name: str) -> Caption:
+    signals = () if entry.timed_out else journal_entry(entry).signals
+    asked = [value_of(item.source) for item in own if item.attachment is Role.QUESTION]
+    question = str(_member(asked[-1], "text") or "") if asked else ""
+    senders = list(dict.fromkeys(signal.source_identity for signal in signals if signal.source_identity))
+    if signals and signals[-1].signal_category == _APPROVAL:
+        verdict = _member(signals[-1].payload, "approved")
+        verb = "approved" if verdict is True else "refused" if verdict is False else "answered"
+        people = listing(senders if verb != "refused" else senders[-1:])
+        return Caption(
+            prefix="Approval", step=question or name, detail=f"{verb} by {people}" if people else verb
+        )
+    detail = "timed out" if entry.timed_out else f"from {listing(senders)}" if senders else ""
+    if not (signals or entry.timed_out):
+        detail = "resumed by an operator"
+    return Caption(prefix="Question" if asked else "Signal", step=question or name, detail=detail)
+
+
+def _unanswered(story: Story, waitpoint: Waitpoint, call_name: str) -> Caption:
+    question, names = waitpoint.question, waitpoint.required_signal_names
+    if not names and waitpoint.state != WaitpointState.ACTIVE:
+        # A waitpoint has its signals' names only during a suspension.
+        names = (call_name,)
+    kind, awaited, name = "Signal", "the signal", " or ".join(names)
+    if question is not None:
+        is_approval, name = question.terms is not None, question.text or question.name
+        kind, awaited = ("Approval", "approval of") if is_approval else ("Question", "an answer to")
+    elif names in ((), (OPERATOR_ONLY_NAME,), (TIMEOUT_ONLY_NAME,)):
+        awaited = {OPERATOR_ONLY_NAME: "an operator", TIMEOUT_ONLY_NAME: "its timeout"}.get(
+            name, "any signal"
+        )
+        kind, name = "Wait", ""
+    if not is_awaited(story, waitpoint):
+        return Caption(prefix=kind, step=name, detail="ended without an answer")
+    until = waitpoint.wait.timeout_at if waitpoint.wait else waitpoint.expires_at
+    until = question.deadline if question is not None and question.terms is not None else until
+    return Caption(
+        prefix=f"Waiting for {awaited}", step=name, detail=_timeout(story, until), tone="ask", until=until
+    )
+
+
+def _children(story: Story, group: ChildGroup, name: str) -> Caption:
+    kind = name.partition(" ")[2]
+    if group.size > 1:
+        states = [f"{group.ended_count:,} ended"] if group.ended_count < group.size else []
+        caption = Caption(prefix="Children", step=kind, count=group.size, detail=_joined(*states))
+        if group.has_failures:
+            count = sum(0 <= child_number(one) - group.first < group.size for one in story.failed_children)
+            failed = f"{count} failed" if count else "not all succeeded"
+            caption.detail, caption.tone = _joined(caption.detail, failed), "bad"
+    elif (child := story.children.get(group.child_id(0))) is not None:
+        caption = child_caption(story, child)
+    else:
+        caption = Caption(prefix="Child", step=kind, detail="deleted")
+    if group.first in story.execution.awaited_groups and group.execution_id == story.execution.identity:
+        caption.until = _deadline_for(story, group)
+        caption.prefix = "Waiting for the children" if group.size > 1 else "Waiting for the child"
+        caption.detail = _joined(caption.detail, _timeout(story, caption.until))
+    return caption
+
+
+def _deadline_for(story: Story, group: ChildGroup) -> int | None:
+    """Return the time at which ``child.result(timeout=...)`` stops waiting for a child, if it does."""
+    name = f"result of child {group.first}"
+    for item in reversed(story.items):
+        if item.path[-1].name == name:
+            is_deadline = item.attachment is Role.DEADLINE and isinstance(item.source, JournalRecord)
+            return getattr(item.source, "wake_at", None) if is_deadline else None
+    return None
+
+
+def _timeout(story: Story, at: int | None) -> str:
+    if at is None:
+        return "no timeout"
+    return f"{'times' if at > story.now else 'timed'} out {relative_words(at, story.now)}"
+
+
+def _tries(count: int) -> str:
+    return "try" if count == 1 else "tries"
+
+
+def _joined(*texts: str | int) -> str:
+    return " · ".join(str(text) for text in texts if text)
+
+
+# Stored values
+
+
+def value_of(entry: object) -> bytes:
+    """Return the JSON or the coded payload in a journal entry, or nothing for any other item."""
+    if not isinstance(entry, JournalRecord):
+        return b""
+    try:
+        return msgspec.msgpack.decode(entry.value or b"", type=tuple[bytes, str])[0]
+    except (msgspec.DecodeError, UnicodeError):
+        # A worker written in another language may record any bytes.
+        return entry.value or b""
+
+
+def error_of(story: Story, item: Item) -> str:
+    """Return the error of a failed try, or an empty string for any other item."""
+    source = item.source
+    if isinstance(source, FailedSpan):
+        return next(attempt.failure_reason for attempt in story.attempts if attempt.failed_span is source)
+    if not isinstance(source, JournalRecord):
+        return ""
+    if source.failed_try is not None:
+        return source.failed_try.error
+    if role_of(source) is not Role.FAILURE:
+        return ""
+    data = value_of(source)
+    with suppress(msgspec.DecodeError, IndexError):
+        stored = msgspec.json.decode(data, type=_StoredError)
+        return f"{stored.classes[0][1]}: {stored.text}".removesuffix(": ")
+    return describe(data) or ""
+
+
+class _StoredError(msgspec.Struct):
+    classes: list[tuple[str, str]]
+    text: str
+
+
+def _member(data: bytes | None, name: str) -> object:
+    """Return a member of a JSON object, or None if the data is anything else."""
+    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+        member = msgspec.json.decode(data or b"", type=dict[str, msgspec.Raw]).get(name)
+        return member and msgspec.json.decode(member)
+    return None

@@ -1,0 +1,137 @@
+"""The details of the selected row: its result or error, its tries, its logs and its cost."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric.contracts.logs import LogRecord, ReadLogsArgs
+from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.contracts.spending import ReadCostArgs
+from flowfabric.contracts.states import AttemptLifecycle
+from flowfabric.core.explain.endings import reason_words
+from flowfabric.core.records import Execution, JournalRecord
+from flowfabric.core.roles import Role, call_digest, role_of
+from flowfabric.core.rules.budgets.costs import STEPS_MAX
+from flowfabric.core.rules.journal import journal_entry
+from flowfabric.server.ui.timeline.captions import cost_of, error_of, value_of
+from flowfabric.server.ui.timeline.spans import Activity, has_failed, item_spans
+
+if TYPE_CHECKING:
+    from flowfabric.server.ui.request import PageRequest
+    from flowfabric.server.ui.timeline.calls import Node
+    from flowfabric.server.ui.timeline.rows import Row
+    from flowfabric.server.ui.timeline.story import Story
+
+TRIES_SHOWN: Final = 50
+RECORDS_SHOWN: Final = 50
+_WITH_RESULT: Final = (Role.STEP, Role.UNDO)
+
+
+class Try(msgspec.Struct, kw_only=True):
+    """One try of a step, or one attempt of an execution."""
+
+    label: str
+    start: int
+    end: int
+    error: str = ""
+    detail: str = ""
+    attempt_index: int | None = None
+
+
+class Selection(msgspec.Struct, kw_only=True):
+    """The details of a row. The texts are in fields whose names make them masked for readers."""
+
+    values: list[tuple[str, bytes]] = []
+    """Payloads with their titles."""
+    error: str = ""
+    tries: list[Try] = []
+    logs: tuple[LogRecord, ...] = ()
+    has_more_logs: bool = False
+    cost: dict[str, int] | None = None
+    """None if the row cannot have a cost of its own."""
+    is_cost_known: bool = True
+
+
+async def read_selection(request: PageRequest, row: Row) -> Selection:
+    """Return a row's details, without the secrets that the reader may not see."""
+    if row.child is not None:
+        selection = await _execution(request, row, row.child)
+    elif row.node is not None and not row.node.members and not row.node.path[-1].is_branch:
+        selection = await _call(request, row.story, row.node)
+    else:
+        selection = Selection()
+    return await request.masked_value(selection, Selection)
+
+
+async def _execution(request: PageRequest, row: Row, execution: Execution) -> Selection:
+    """Return the attempts of the page's execution, or the outcome of a child."""
+    execution_id = execution.execution_id
+    selection = Selection(cost=(await request.read(ReadCostArgs(execution_id=execution_id))).tree)
+    if execution is row.story.execution:
+        for attempt in row.story.attempts:
+            is_lost = attempt.state is AttemptLifecycle.INTERRUPTED_RECLAIMED
+            error = "the worker was lost" if is_lost else reason_words(attempt.failure_reason)
+            cause = f"{attempt.attempt_type}, " if attempt.attempt_index else ""
+            selection.tries.append(
+                Try(
+                    label=f"Attempt {attempt.attempt_index + 1}",
+                    start=attempt.started_at,
+                    end=attempt.ended_at or row.story.end,
+                    error=error if has_failed(attempt) else "",
+                    detail=f"{cause}on {attempt.worker_instance_id}",
+                    attempt_index=attempt.attempt_index if execution_id == request.execution_id else None,
+                )
+            )
+    if execution_id != request.execution_id:
+        run = await request.read(ReadRunArgs(execution_id=execution_id, with_input=True))
+        values = ("Input", run.input), ("Result", run.result)
+        selection.values = [(title, data) for title, data in values if data and data != b"null"]
+        selection.error = run.failure_traceback or reason_words(run.failure_reason or run.cancellation_reason)
+        await _add_logs(request, selection, execution_id, 0)
+    return selection
+
+
+async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
+    own, selection = node.own[-2 * TRIES_SHOWN :], Selection()
+    await story.load(own)
+    tries, usages = [], []
+    for item in own:
+        entry = item.source if isinstance(item.source, JournalRecord) else None
+        role = None if entry is None else role_of(entry)
+        if entry is not None and role is Role.WAIT and not entry.timed_out:
+            selection.values += [
+                (f"From {signal.source_identity}" if signal.source_identity else "Payload", signal.payload)
+                for signal in journal_entry(entry).signals
+                if signal.payload
+            ]
+        elif role in _WITH_RESULT and (value := value_of(entry)) != b"null":
+            selection.values.append(("Result", value))
+        elif entry is not None and entry.process is not None:
+            usages.append(str(entry.process))
+        spans = item_spans(story, item)[:1]
+        # A failure without a start repeats the error of the last try, or is not that of a step.
+        if role is Role.FAILURE and entry is not None and entry.started_at is None:
+            selection.error = error_of(story, item)
+        elif spans and (role in _WITH_RESULT or spans[0].activity in (Activity.FAILED, Activity.RUNNING)):
+            tries.append(Try(label="", start=spans[0].start, end=spans[0].end, error=error_of(story, item)))
+    if not tries or any(item.key in story.groups for item in own):
+        return selection
+    selection.tries = sorted(tries, key=lambda one: (one.start, one.end))
+    earlier = sum(item.attachment is Role.TRY for item in node.own[: -len(own)])
+    for index, one in enumerate(selection.tries):
+        one.label = f"Try {earlier + index + 1}"
+        one.detail = usages[index] if len(usages) == len(tries) else ""
+    selection.error = "" if selection.tries[-1].error else selection.error
+    selection.cost = cost_of(story, node)
+    selection.is_cost_known = bool(selection.cost) or len(story.step_costs) < STEPS_MAX
+    await _add_logs(request, selection, story.execution.identity, call_digest(own[0].call))
+    return selection
+
+
+async def _add_logs(request: PageRequest, selection: Selection, execution_id: str, step_digest: int) -> None:
+    listed = await request.read(
+        ReadLogsArgs(execution_id=execution_id, step_digest=step_digest, from_end=True, limit=RECORDS_SHOWN)
+    )
+    selection.logs, selection.has_more_logs = listed.logs, listed.next_cursor is not None

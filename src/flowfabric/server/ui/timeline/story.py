@@ -1,0 +1,265 @@
+"""The records of one execution that its timeline is drawn from.
+
+The journal's index is read in full, up to a bound. Of a long journal's entries, only samples are loaded.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from contextlib import suppress
+from itertools import count, pairwise
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from flowfabric.contracts.children import ChildGroupEntry
+from flowfabric.contracts.states import WaitpointState
+from flowfabric.core import indexes
+from flowfabric.core.order import Flag, decode_splice
+from flowfabric.core.records import (
+    ChildGroup,
+    Execution,
+    ExecutionCost,
+    JournalRecord,
+    PastAttempt,
+    Waitpoint,
+)
+from flowfabric.core.roles import (
+    ORDER_PREFIX,
+    Role,
+    is_digest,
+    is_order_name,
+    key_of_label,
+    role_of,
+)
+from flowfabric.engine.operations.lists import load_all, load_executions, members
+from flowfabric.engine.shares import add_shares
+from flowfabric.server.ui.timeline.calls import Item
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from flowfabric.core.records import Attempt
+    from flowfabric.core.roles import JournalKey
+    from flowfabric.engine.engine import Engine
+
+KEYS_MAX: Final = 20_000
+"""The number of the latest journal entries that a timeline covers. A time range reaches earlier ones."""
+LOADED_MAX: Final = 400
+"""The number of entries that are loaded for one level of rows. A journal of this size is loaded whole."""
+ATTEMPTS_MAX: Final = 50
+WAITPOINTS_MAX: Final = 100
+"""The number of the latest waitpoints that are searched for waits that ended without an answer."""
+ORDER_ENTRIES_MAX: Final = 100
+"""The number of the latest entries of the event order that are searched for cancelled calls."""
+
+_DIGEST_CHARS: Final = 64
+
+
+class Story:
+    """One execution's attempts, calls and children, as far as they are loaded.
+
+    Attributes:
+        end: the time at which the execution ended, or else the present time.
+        items: the facts about its calls, oldest first.
+        cut_at: the time up to which journal entries are left out, or None if the journal is complete.
+        cancelled: the times at which calls were found to be cancelled.
+    """
+
+    def __init__(self, engine: Engine, execution: Execution, now: int) -> None:
+        self.execution, self.now, self.end = execution, now, execution.completed_at or now
+        self.items: list[Item] = []
+        self.attempts: list[Attempt] = []
+        self.cut_at: int | None = None
+        self.cancelled: dict[JournalKey, int] = {}
+        self.step_costs: dict[str, dict[str, int]] = {}
+        self.groups: dict[JournalKey, ChildGroup] = {}
+        """The group that each loaded entry for children refers to."""
+        self.children: dict[str, Execution] = {}
+        self.spent: dict[str, dict[str, int]] = {}
+        """The costs of the loaded children, with their descendants."""
+        self.failed_children: Sequence[str] = ()
+        """The ids of all failed and expired children, or none if they are not all known."""
+        self._engine, self._store = engine, engine.store
+        self._order_keys: list[JournalKey] = []
+        self._expand: Callable[[str], str] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the execution has not ended."""
+        return self.execution.completed_at is None
+
+    @property
+    def origin(self) -> int:
+        """The time from which offsets count. A fork's copied entries are older than the fork."""
+        first = self.items[0].source if self.items else None
+        earliest = first.started_at or first.recorded_at if isinstance(first, JournalRecord) else self.now
+        return min(earliest, self.execution.created_at)
+
+    async def read(self, until: int | None = None) -> None:
+        """Read the journal's keys, the attempts and the waits. ``until`` is the end of a time range."""
+        execution = self.execution
+        await self._read_keys(until)
+        past = range(max(0, execution.attempt_count - ATTEMPTS_MAX), execution.attempt_count - 1)
+        records = await load_all(
+            self._store, PastAttempt, (f"{execution.identity}/{index}" for index in past)
+        )
+        self.attempts = [*(record.attempt for record in records), *filter(None, [execution.attempt])]
+        for cost in await load_all(self._store, ExecutionCost, [execution.identity]):
+            self.step_costs = cost.steps
+        is_short = len(self.items) <= LOADED_MAX
+        long_names = [item for item in self.items if is_digest(item.key[0])]
+        await self.load(
+            self.items if is_short else [self.items[0], *long_names[-LOADED_MAX:], *self.items[-20:]]
+        )
+        self._place(long_names)
+        self.items += await self._unjournalled()
+        self.items.sort(key=lambda item: item.at)
+
+    async def _read_keys(self, until: int | None) -> None:
+        scope = indexes.index_scope(self.execution.identity, str(self.execution.journal_generation))
+        rows = await self._store.read_index(indexes.JOURNAL, scope, limit=KEYS_MAX, descending=True)
+        if len(rows) == KEYS_MAX and until is not None and until < rows[0][0]:
+            later = await self._store.read_index(
+                indexes.JOURNAL, scope, after=(until + 1, ""), limit=LOADED_MAX
+            )
+            rows = later[::-1] + await self._store.read_index(
+                indexes.JOURNAL, scope, after=(until + 1, ""), limit=KEYS_MAX, descending=True
+            )
+        self.cut_at = rows[-1][0] if len(rows) >= KEYS_MAX else None
+        skipped = len(self.execution.journal_id) + 1
+        for at, identity in reversed(rows):
+            ordinal, _, name = identity[skipped:].partition("/")
+            if name.startswith(ORDER_PREFIX) and is_order_name(name):
+                self._order_keys.append((name, int(ordinal)))
+            else:
+                self.items.append(Item((name, int(ordinal)), at))
+
+    def _place(self, long_names: Sequence[Item]) -> None:
+        """Place each journal entry in the tree of calls."""
+        full_names = {
+            item.key[0]: item.source.full_name
+            for item in long_names
+            if isinstance(item.source, JournalRecord) and item.source.full_name
+        }
+
+        def expand(name: str) -> str:
+            # A long name starts with the digest of its step's name, if that is long too.
+            for _ in full_names:
+                if name[:_DIGEST_CHARS] not in full_names:
+                    break
+                name = full_names[name[:_DIGEST_CHARS]] + name[_DIGEST_CHARS:]
+            return name
+
+        self._expand = expand if full_names else None
+        for item in self.items:
+            item.place(full_names.get(item.key[0], item.key[0]), self._expand)
+
+    async def _unjournalled(self) -> list[Item]:
+        """Return the waits and the tries that have no journal entry: open, abandoned and fatal ones."""
+        generation = self.execution.journal_generation
+        attempts = [attempt for attempt in self.attempts if attempt.generation >= generation]
+        if not attempts:
+            return []
+        recorded = {item.key for item in self.items}
+        spans = (attempt.failed_span for attempt in attempts if attempt.failed_span)
+        items = [
+            *(Item((span.name, span.ordinal), span.ended_at, source=span) for span in spans),
+            *await self._unanswered_waits(recorded, attempts[0].attempt_index if generation else 0),
+            *self._running_steps(recorded),
+        ]
+        for item in items:
+            item.place(item.key[0], self._expand)
+        return [item for item in items if item.at >= (self.cut_at or 0)]
+
+    async def _unanswered_waits(self, recorded: set[JournalKey], first_attempt: int) -> list[Item]:
+        execution_id, open_ids = self.execution.identity, self.execution.open_waitpoint_ids
+        rows = await self._store.read_index(
+            indexes.WAITPOINTS, execution_id, limit=WAITPOINTS_MAX, descending=True
+        )
+        identities = (f"{execution_id}/{one}" for one in dict.fromkeys((*members(rows), *open_ids)))
+        items = []
+        for waitpoint in await load_all(self._store, Waitpoint, identities):
+            is_open, question = waitpoint.waitpoint_id in open_ids, waitpoint.question
+            if waitpoint.wait is not None:
+                key = waitpoint.wait.name, waitpoint.wait.ordinal
+            elif is_open and question is not None and question.terms is not None:
+                key = question.place
+            elif is_open and waitpoint.state == WaitpointState.ACTIVE:
+                key = waitpoint.waitpoint_id, 0
+            else:
+                continue
+            if key not in recorded and (is_open or waitpoint.attempt_index >= first_attempt):
+                items.append(Item(key, waitpoint.closed_at or self.now, source=waitpoint))
+        return items
+
+    def _running_steps(self, recorded: set[JournalKey]) -> Iterator[Item]:
+        """Yield each running step as the first call of its name that has neither a result nor a failure."""
+        if not self.execution.running_steps:
+            return
+        failures = Counter(item.call for item in self.items if item.attachment is Role.FAILURE)
+        failures.subtract(item.call for item in self.items if item.attachment is Role.RETRY)
+        ended = recorded | set(+failures)
+        for step in self.execution.running_steps:
+            name = f"{step.branch} > {step.name}" if step.branch else step.name
+            key = next(key for ordinal in count() if (key := (name, ordinal)) not in ended)
+            ended.add(key)
+            yield Item(key, self.now, source=step)
+
+    async def load_samples(self, groups: Sequence[Sequence[Item]]) -> None:
+        """Load enough of each group of items to draw it: its start, its end, and both sides of its gaps."""
+        allowance, wanted = max(8, LOADED_MAX // max(1, len(groups))), list[Item]()
+        for items in groups:
+            if len(items) <= allowance:
+                wanted += items
+                continue
+            ordered = sorted(items, key=lambda item: item.at)
+            gaps = heapq.nlargest(
+                min(12, allowance // 4), pairwise(ordered), key=lambda two: two[1].at - two[0].at
+            )
+            wanted += (*ordered[:2], *ordered[-2:], *(item for two in gaps for item in two))
+        await self.load(wanted)
+
+    async def load(self, items: Iterable[Item]) -> None:
+        """Load the journal entries of items, with the children and the cancellations that concern them."""
+        wanted = {item.key: item for item in items if item.source is None}
+        records = await load_all(self._store, JournalRecord, map(self._identity, wanted))
+        groups = {}
+        for record in records:
+            wanted[record.name, record.ordinal].source = record
+            role = role_of(record)
+            if role in (Role.CHILDREN, Role.RESUBMISSION) and (entry := ChildGroupEntry.read(record.value)):
+                groups[f"{entry.parent_id}/{entry.group}"] = record.name, record.ordinal
+            elif role in (Role.SLEEP, Role.TRY) and self._order_keys:
+                await self._read_cancellations()
+        if groups:
+            loaded = await add_shares(self._store, await load_all(self._store, ChildGroup, groups))
+            self.groups |= {groups[group.identity]: group for group in loaded}
+            # A group of an earlier release has no end time, for which that of its last child stands.
+            await self.load_children(
+                group.child_id(group.size - 1) for group in loaded if group.size == 1 or not group.decided_at
+            )
+
+    async def load_children(self, ids: Iterable[str]) -> None:
+        """Load children and their costs."""
+        wanted = [execution_id for execution_id in ids if execution_id not in self.children]
+        children = await load_executions(self._engine, wanted, self.execution.namespace)
+        self.children |= {child.execution_id: child for child in children}
+        costs = await add_shares(self._store, await load_all(self._store, ExecutionCost, wanted))
+        self.spent |= {cost.execution_id: cost.tree for cost in costs}
+
+    async def _read_cancellations(self) -> None:
+        keys, self._order_keys = self._order_keys[-ORDER_ENTRIES_MAX:], []
+        for record in await load_all(self._store, JournalRecord, map(self._identity, keys)):
+            with suppress(msgspec.DecodeError):  # A timer has no events.
+                for event in decode_splice(record.value or b"").events:
+                    if (key := key_of_label(event.key)) is None:
+                        continue
+                    if event.flags & Flag.CANCELLED:
+                        self.cancelled[key] = record.recorded_at
+                    else:
+                        self.cancelled.pop(key, None)
+
+    def _identity(self, key: JournalKey) -> str:
+        return f"{self.execution.journal_id}/{key[1]}/{key[0]}"
