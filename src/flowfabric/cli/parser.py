@@ -44,6 +44,10 @@ _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
 _KIND: Final = "execution kind, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
+_SINCE: Final = (
+    "a duration such as 1h30m or 1w, a date such as 2026-12-26 (from 00:00 UTC), "
+    "or an ISO 8601 time with a UTC offset"
+)
 _REASON: Final = "reason to record in the operator log"
 
 
@@ -191,10 +195,7 @@ def _reading_verbs(verbs: Any) -> None:
 
     summary = "list execution kinds with their failure rates, waiting times and running times"
     verb = _verb(verbs, "kinds", summary, "reports:list_kinds", writes=False)
-    text = (
-        "start of the period, rounded down to the hour and at most 31 days ago: "
-        "a duration such as 7d, or an ISO 8601 time with a UTC offset"
-    )
+    text = f"start of the period, rounded down to the hour and at most 31 days ago: {_SINCE}"
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
 
     summary = "add up the costs of retained executions and their descendants by the value of a tag"
@@ -530,12 +531,13 @@ def _schedule_verb(verbs: Any) -> None:
     verb.add("--every TIME", timing["--every"], values.duration_ms)
     verb.add("--overlap POLICY", timing["--overlap"], default="skip", shown="skip")
     verb.add("--catch-up POLICY", timing["--catch-up"], default="latest", shown="latest")
-    verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown=0)
+    verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown="0s")
     text = "remove only the override of this setting: when, overlap, catch_up or jitter_ms; repeatable"
     verb.add("--setting NAME...", text)
     submission_flags = _submission_options(verb, "schedule")
     verb.add("--reason TEXT", _REASON, str, default="")
-    verb.add("--after INSTANT", "list only times after this one (ISO 8601 with a UTC offset)", shown="now")
+    instant = "a date (from 00:00 in the schedule's time zone), or an ISO 8601 time with a UTC offset"
+    verb.add("--after INSTANT", f"list only times after this one: {instant}", shown="now")
     verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
 
     name = {"NAME": "the schedule's name"}
@@ -567,7 +569,7 @@ def _schedule_verb(verbs: Any) -> None:
     )
     verb.add_action("trigger", "submit one execution of a schedule now", "--reason", writes=True, takes=name)
     period = {
-        "START": "start of the period, as an ISO 8601 time with a UTC offset",
+        "START": f"start of the period: {instant}",
         "[END]": "end of the period, exclusive (default: now)",
     }
     summary = "run a schedule for a past period, skipping the times that have already run"
@@ -759,8 +761,11 @@ def _process_options(verb: Parser) -> None:
 def _filter_options(verb: Parser, *, by_reason: bool) -> None:
     """Add the options that select executions; ``verbs.lists.filter_of`` reads them."""
     verb.add("--kind KIND", "only executions of this kind")
-    text = f"only executions in this state: {_either(constants.STATES)}"
-    verb.add("--state STATE", text, choices=constants.STATES)
+    text = (
+        "only runs in this state: waiting, delayed, rate-limited, waiting-for-others, running, suspended, "
+        "completed, failed, cancelled, expired, skipped, retrying or open"
+    )
+    verb.add("--state STATE", text, values.state, choices=(*constants.STATES, "open", "retrying"))
     verb.add("--lane NAME", "only executions in this lane")
     verb.set_defaults(failure_reason=None)
     if by_reason:
@@ -769,8 +774,7 @@ def _filter_options(verb: Parser, *, by_reason: bool) -> None:
     verb.add("--tag KEY=VALUE...", "only executions with this tag; repeatable", values.tag)
     verb.add(
         "--since TIME",
-        "only executions that ended (or, if unfinished, were submitted) since this time: "
-        "a duration such as 3d, or an ISO 8601 time with a UTC offset",
+        f"only executions that ended (or, if unfinished, were submitted) since this time: {_SINCE}",
         values.since,
     )
     verb.add("--key KEY", "only executions submitted with this idempotency key")

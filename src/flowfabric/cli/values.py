@@ -59,18 +59,30 @@ def overlap(text: str) -> Any:
 
 
 def since(text: str) -> str:
-    """Validate a ``--since`` value: a duration before now, or a time with a UTC offset."""
+    """Validate a ``--since`` value: a duration before now, a date, or a time with a UTC offset."""
     from flowfabric.contracts.filters import parse_since
     from flowfabric.errors import InvalidInput
 
-    # A bare number is most likely a duration whose unit was forgotten, not a timestamp in 1970.
-    if text.isdigit():
-        raise ArgumentTypeError(f"{text!r} has no unit; add one, as in {text}h or {text}d")
     try:
         parse_since(text, 0)
     except InvalidInput as error:
-        raise ArgumentTypeError(f"{text!r} is not {error.rule}") from error
+        raise ArgumentTypeError(str(error).removeprefix("since: ").rstrip(".")) from error
     return text
+
+
+def state(text: str) -> str:
+    """Parse the name of a state, as the contracts or the web page spell it.
+
+    >>> state("running")
+    'active'
+    """
+    from flowfabric.contracts.filters import parse_state
+    from flowfabric.errors import InvalidInput
+
+    try:
+        return str(parse_state(text))
+    except InvalidInput as error:
+        raise ArgumentTypeError(f"{text!r} is not {error.rule}") from error
 
 
 def choice(text: str) -> tuple[str, Any]:

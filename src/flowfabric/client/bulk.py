@@ -13,12 +13,11 @@ from flowfabric.client.run_calls import Sender, journalled
 from flowfabric.contracts.bulk import AdvanceBulkArgs, BulkAct, BulkState, BulkView, StartBulkArgs
 from flowfabric.contracts.check import check
 from flowfabric.contracts.counts import CountExecutionsArgs
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.spending import SumCostsArgs
-from flowfabric.contracts.states import PublicState
-from flowfabric.util.arguments import milliseconds, refusal
+from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping
@@ -226,13 +225,8 @@ def execution_filter(
     Raises:
         InvalidInput: the state is unknown, ``since`` is a naive datetime, or another value is invalid.
     """
-    states = [*PublicState, "open", "retrying"]
-    if state in ("open", "retrying"):
-        conditions[state] = True
-    elif state in states:
-        conditions["state"] = PublicState(str(state))
-    elif state is not None:
-        raise refusal("state", state, f"one of {', '.join(states)}")
+    if state is not None:
+        conditions |= state_condition(state)
     if since is not None:
         conditions["since"] = since_text(since)
     selection = ExecutionFilter(tags=dict(tags or {}), **conditions)

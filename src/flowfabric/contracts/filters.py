@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-from typing import TypeAlias
+import re
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from flowfabric.contracts.base import Value
-from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.contracts.durations import parse_duration_ms, parse_time
 from flowfabric.contracts.ids import Amount, ExecutionId, FlowId, LaneId, Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.schedules import SCHEDULE_TAG
-from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.states import PublicState, normal_word, state_word
 from flowfabric.errors import InvalidInput
 
 Since: TypeAlias = TimestampMs | Name
 """A point in time.
 
-It is given as milliseconds since 1970, as an ISO 8601 string with a time zone, or as a duration such as
-``6h``, which means that long ago.
+It is given as milliseconds since 1970, as an ISO 8601 string with a time zone, as a date, which means the
+start of that day in UTC, or as a duration such as ``6h``, which means that long ago.
 """
+
+STATE_GROUPS: Final = ("open", "retrying")
+"""The words that are typed like a state, but are conditions of their own in a filter."""
+
+_TIMESTAMP: Final = re.compile(r"0|[1-9][0-9]{12}")
+"""Milliseconds as text. Other numbers are more likely seconds, a date such as 20261226, or lack a unit."""
 
 
 class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, repr_omit_defaults=True):
@@ -74,25 +80,57 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
         return msgspec.structs.replace(self, **resolved)
 
 
-def parse_since(since: Since, now: int, field: str = "since") -> int:
-    """Convert a timestamp, ISO 8601 time or duration before ``now`` to milliseconds since 1970.
-
-    >>> parse_since("1m", 100_000), parse_since("1970-01-01T00:00:01Z", 0), parse_since("7", 0)
-    (40000, 1000, 7)
+def parse_state(text: str) -> str:
+    """Return the ``PublicState``, or the word of ``STATE_GROUPS``, that a typed state names.
 
     Raises:
-        InvalidInput: the value is neither a time nor a duration, or has no time zone.
+        InvalidInput: the text names no state.
+
+    >>> print(parse_state("Running"), parse_state("rate limited"), parse_state("retrying"))
+    active rate_limited retrying
     """
-    if isinstance(since, int) or (since.isascii() and since.isdigit()):
-        return min(int(since), SAFE_INTEGER_MAX)
-    rule = "a duration such as 3d, or a time with its zone such as 2027-03-01T08:00+01:00"
-    error = InvalidInput(field=field, value=repr(since[:64]), rule=rule)
+    if (word := normal_word(text)) in STATE_GROUPS:
+        return word
     try:
-        if "-" not in since:
-            return max(0, now - parse_duration_ms(since))
-        instant = datetime.fromisoformat(since)
+        return PublicState(text)
     except ValueError:
-        raise error from None
-    if instant.tzinfo is None:
-        raise error
-    return max(0, round(instant.timestamp() * 1_000))
+        words = [state_word(state) for state in PublicState if state is not PublicState.RESUMABLE]
+        rule = f"one of {', '.join((*words, *STATE_GROUPS))}"
+        raise InvalidInput(field="state", value=repr(str(text)[:64]), rule=rule) from None
+
+
+def state_condition(text: str) -> dict[str, Any]:
+    """Return the field of an ``ExecutionFilter`` that selects a typed state.
+
+    Raises:
+        InvalidInput: the text names no state.
+
+    >>> state_condition("retrying")
+    {'retrying': True}
+    """
+    state = parse_state(text)
+    return {state: True} if state in STATE_GROUPS else {"state": state}
+
+
+def parse_since(since: Since, now: int, field: str = "since") -> int:
+    """Convert a timestamp, a date, an ISO 8601 time or a duration before ``now`` to milliseconds since 1970.
+
+    >>> parse_since("1m", 100_000), parse_since("1970-01-01T00:00:01Z", 0), parse_since("1970-01-02", 0)
+    (40000, 1000, 86400000)
+
+    Raises:
+        InvalidInput: the value has none of these forms, or is ambiguous.
+    """
+    if isinstance(since, int) or _TIMESTAMP.fullmatch(since):
+        return min(int(since), SAFE_INTEGER_MAX)
+    try:
+        if "-" in since:
+            return max(0, round(parse_time(since).timestamp() * 1_000))
+        return max(0, now - parse_duration_ms(since))
+    except ValueError as error:
+        rule = "a duration such as 3d, or a time with its zone such as 2027-03-01T08:00+01:00"
+        other_form = (
+            "A duration such as 3d works too" if "-" in since else "A date such as 2026-12-26 works too"
+        )
+        message = f"{field}: {error}. {other_form}."
+        raise InvalidInput(message, field=field, value=repr(since[:64]), rule=rule) from None

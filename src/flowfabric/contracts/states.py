@@ -2,8 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Final, Self
+
 from flowfabric.contracts.base import Value
 from flowfabric.contracts.words import Word
+
+_STATE_WORDS: Final = {
+    "active": "running",
+    "rate_limited": "rate limited",
+    "waiting_children": "waiting for others",
+}
+"""The words that people read for the public states whose stored names are not plain."""
+
+
+def state_word(state: str) -> str:
+    """Return the word that people read for a public state. ``PublicState`` accepts that word too."""
+    return _STATE_WORDS.get(state, str(state))
+
+
+def normal_word(text: str) -> str:
+    """Return a typed word in lower case, with underscores in place of spaces and hyphens."""
+    return "_".join(str(text).lower().replace("-", " ").split())
 
 
 class LifecyclePhase(Word):
@@ -123,6 +142,13 @@ class PublicState(Word):
     CANCELLED = "cancelled"
     EXPIRED = "expired"
     SKIPPED = "skipped"
+
+    @classmethod
+    def _missing_(cls, value: object) -> Self | None:
+        """Accept a state as people read it, in any case."""
+        typed = normal_word(value) if isinstance(value, str) else None
+        named = (state for state in cls if typed in (state, normal_word(state_word(state))))
+        return super()._missing_(value) or next(named, None)
 
 
 class LaneState(Word):

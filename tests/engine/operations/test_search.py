@@ -212,7 +212,7 @@ async def test_after_a_replay_a_row_tells_of_the_new_run(bed):
 
 
 @pytest.mark.parametrize(
-    "wanted", [Filter(since="soon"), Filter(since="2027-03-01"), Filter(reason="")], ids=repr
+    "wanted", [Filter(since="soon"), Filter(since="2027-03-01T08:00"), Filter(reason="")], ids=repr
 )
 async def test_a_filter_that_cannot_be_read_is_refused(bed, wanted):
     assert isinstance(await bed.refused(c.CountExecutionsArgs(filter=wanted)), InvalidInput)

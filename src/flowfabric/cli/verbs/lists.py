@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
-from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
 
 if TYPE_CHECKING:
@@ -52,9 +53,8 @@ async def list_executions(arguments: Namespace) -> int:
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:
     """Build an execution filter from the command line's filter options."""
-    return ExecutionFilter(
+    selection = ExecutionFilter(
         kind=arguments.kind,
-        state=None if arguments.state is None else PublicState(arguments.state),
         lane=arguments.lane,
         reason=arguments.failure_reason,
         tags=dict(arguments.tag),
@@ -66,3 +66,4 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
         open=arguments.open,
         retrying=arguments.retrying,
     )
+    return selection if arguments.state is None else replace(selection, **state_condition(arguments.state))

@@ -26,6 +26,7 @@ from flowfabric.cli.verbs.submissions import flag_options
 from flowfabric.client.cron import Cron, Every
 from flowfabric.client.schedules import Schedule, all_schedules, schedule_creation, view_of
 from flowfabric.client.submissions import Submissions
+from flowfabric.contracts.durations import parse_time
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
 from flowfabric.errors import ScheduleNotFound
 
@@ -46,8 +47,8 @@ def manage_schedules(arguments: Namespace) -> int:
     if arguments.first is not None and action not in ("create", "backfill"):
         raise UsageError(f"schedule {action} takes one argument; put it in quotes if it has spaces.")
     if action == "next":
-        after = _instant(arguments.after) if arguments.after else datetime.now(UTC)
-        for moment in _when(arguments, arguments.name).upcoming(arguments.count, after=after):
+        when = _when(arguments, arguments.name)
+        for moment in when.upcoming(arguments.count, after=_instant(arguments.after, when.timing)):
             (print_json if arguments.json else print)(moment.isoformat())
     else:
         run({"list": _list, "show": _show, "create": _create}.get(action, _operate)(arguments))
@@ -146,8 +147,9 @@ async def _operate(arguments: Namespace) -> None:
             case "backfill":
                 if arguments.first is None:
                     raise UsageError("missing argument. Usage: schedule backfill NAME START [END].")
-                end = _instant(arguments.second) if arguments.second else datetime.now(UTC)
-                count = await schedule.backfill(_instant(arguments.first), end, reason)
+                timing = (await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))).timing
+                start, end = _instant(arguments.first, timing), _instant(arguments.second, timing)
+                count = await schedule.backfill(start, end, reason)
                 _report(arguments, f"has queued {count} past time(s)", count=count)
             case "delete":
                 deletion = DeleteScheduleArgs(namespace=namespace, name=name, reason=reason)
@@ -185,14 +187,12 @@ def _when(
     return cron
 
 
-def _instant(text: str) -> datetime:
+def _instant(text: str | None, timing: ScheduleTiming) -> datetime:
+    """Parse a time, which defaults to now. A date names a day in the schedule's time zone."""
     try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        moment = None
-    if moment is None or moment.tzinfo is None:
-        raise UsageError(f"{text!r} is not a time with a UTC offset, such as 2027-03-01T00:00+01:00.")
-    return moment
+        return datetime.now(UTC) if text is None else parse_time(text, timing.zone)
+    except ValueError as error:
+        raise UsageError(f"{error}.") from error
 
 
 def _next(view: ScheduleView[str]) -> str:
