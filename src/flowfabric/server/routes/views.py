@@ -21,7 +21,7 @@ from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.counts import CountStatesArgs, CountVersionsArgs, ListFailureReasonsArgs
 from flowfabric.contracts.events import FROM_START, EventsPage, ListEventsArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
-from flowfabric.contracts.filters import ExecutionFilter, Since
+from flowfabric.contracts.filters import ExecutionFilter, Since, state_condition
 from flowfabric.contracts.flows import (
     DescribeEdgeArgs,
     DescribeFlowArgs,
@@ -85,7 +85,7 @@ PAGE_ROWS: Final = 100
 _DESCRIPTIONS: Final = {
     "cursor": CURSOR.summary,
     "limit": "maximum number of rows",
-    "since": "a duration before now, such as 6h, a time in ISO 8601, or milliseconds since 1970",
+    "since": "a duration before now, such as 6h, a date (UTC), an ISO 8601 time, or milliseconds since 1970",
     "changed_after": "like since, but applied to the latest state change",
     "reason": "a substring of the reason",
     "families": "comma-separated event families",
@@ -155,8 +155,12 @@ def filter_of(request: ApiRequest) -> ExecutionFilter:
     """
     query = request.http.query_params
     fields = {
-        name: _parse_parameter(name, query[name], hint) for name, hint in _CONDITIONS.items() if name in query
+        name: _parse_parameter(name, query[name], hint)
+        for name, hint in _CONDITIONS.items()
+        if name in query and name != "state"
     }
+    if "state" in query:
+        fields |= state_condition(query["state"])
     return convert_fields(ExecutionFilter, fields | {"tags": _tags(query.get("tag"))})
 
 

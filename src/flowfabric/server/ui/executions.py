@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.counts import CappedCount, CountStatesArgs
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, parse_state
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
@@ -48,7 +48,11 @@ _FIELDS: Final = {"why": "reason_id", "flow": "flow_id", "parent": "parent_id"}
 
 def filter_query(request: PageRequest) -> dict[str, str]:
     """Return the query parameters that belong to the filter."""
-    return {name: value for name in FILTERS if (value := request.query(name))}
+    query = {name: value for name in FILTERS if (value := request.query(name))}
+    if "state" in query:
+        state = str(parse_state(query.pop("state")))
+        query = ({"open": "true"} if state == "open" else {"state": state}) | query
+    return query
 
 
 def filter_of(request: PageRequest) -> ExecutionFilter:
@@ -73,7 +77,7 @@ async def executions(request: PageRequest) -> Context:
     """Show one page of executions, and the count for each state under the same filter."""
     conditions, state, cursor = (
         filter_of(request).at(request.now),
-        request.query("state") or "",
+        filter_query(request).get("state", ""),
         request.query("cursor"),
     )
     listed = await request.read(
