@@ -1,4 +1,4 @@
-"""The settings of servers and workers.
+"""The settings of servers, workers and the other commands.
 
 A flag takes precedence over an environment variable, which takes precedence over the settings file.
 
@@ -257,7 +257,7 @@ COMMON: Final = (
         has_flag=True,
     ),
 )
-"""The settings shared by servers and workers."""
+"""The settings shared by servers and workers. Every other command reads those that it needs."""
 
 SERVER: Final = (
     Setting(
@@ -576,7 +576,7 @@ MUST_NOT_BE_EMPTY: Final = frozenset(
 """The environment variables that must not be empty if they are set."""
 
 OTHERS: Final = {
-    "FF_CONFIG": "The settings file. `--config` overrides it.",
+    "FF_CONFIG": "The settings file, which every command reads. `--config` overrides it.",
     "FF_DEBUG": "If set, the command line prints a traceback with every error.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
@@ -733,7 +733,10 @@ def fill_environment(file: Mapping[str, str], environment: MutableMapping[str, s
     This makes the values available to code that reads only the environment.
     """
     for setting in EVERYTHING:
-        if setting.name in file and not environment.get(setting.variable):
+        text = environment.get(setting.variable)
+        # A variable that must not be empty stays empty, so that its reader refuses it.
+        is_set = text is not None and (text.strip() or setting.rejects_empty or setting.may_be_empty)
+        if setting.name in file and not is_set:
             environment[setting.variable] = file[setting.name]
 
 

@@ -11,7 +11,7 @@ from flowfabric.cli.reference import verb_parsers
 
 VERBS = {name: verb for name, verb in verb_parsers(build_parser()).items() if isinstance(verb, ActionParser)}
 ACTIONS = [(name, action) for name, verb in VERBS.items() for action in verb.specs]
-GLOBAL_OPTIONS = {"--help", "--url", "--namespace", "--json"}
+GLOBAL_OPTIONS = {"--help", "--url", "--namespace", "--config", "--json"}
 
 
 @pytest.fixture

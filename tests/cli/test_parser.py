@@ -22,20 +22,12 @@ def test_common_options_stand_before_or_after_the_verb(words: list[str]) -> None
     assert (found.url, found.json) == ("u", True)
 
 
-def test_the_environment_is_used_where_an_option_is_absent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FF_URL", "sqlite:///env.db")
-    monkeypatch.setenv("FF_NAMESPACE", "tenant")
-    found = parse_arguments(["list"])
-    assert (found.url, found.namespace) == ("sqlite:///env.db", "tenant")
-    assert parse_arguments(["list", "--namespace", "own"]).namespace == "own"
-
-
 def test_an_empty_variable_that_names_the_store_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("FF_URL", "")
     assert main(["list"]) == 2
-    assert "FF_URL is set but empty. Give it a value, or remove it. See" in capsys.readouterr().err
+    assert "FF_URL is set but empty. Give it a value, or remove it." in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

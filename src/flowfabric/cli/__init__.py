@@ -40,13 +40,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def run_verb() -> int:
         with loading():
-            verb = getattr(import_module(module), name)
-        code = verb(arguments)
-        if isinstance(code, int):
-            return code
-        from flowfabric.cli.session import run
+            from flowfabric.cli.settings import applied_settings
 
-        return int(run(code))
+            verb = getattr(import_module(module), name)
+        with applied_settings(arguments):
+            code = verb(arguments)
+            if isinstance(code, int):
+                return code
+            from flowfabric.cli.session import run
+
+            return int(run(code))
 
     return run_guarded(run_verb)
 

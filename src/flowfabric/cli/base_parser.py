@@ -157,6 +157,12 @@ def common_options() -> argparse.ArgumentParser:
         help=f"namespace to work in (default: FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
     )
     group.add_argument(
+        "--config",
+        metavar="FILE",
+        type=values.filled,
+        help="TOML file of settings; flags and environment variables override it (default: FF_CONFIG)",
+    )
+    group.add_argument(
         "--json", action="store_true", help="print JSON: one document, or one per line for multiple results"
     )
     return common

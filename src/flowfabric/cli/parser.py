@@ -31,7 +31,7 @@ ENVIRONMENT: Final = {
     "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
     "and `keys rotate` install (default: random)",
     "FF_PUBLIC_URL": "the server's public URL, used in links that answer waitpoints",
-    "FF_CONFIG": "TOML file of server and worker settings; --config overrides it",
+    "FF_CONFIG": "TOML file of settings, which every command reads; --config overrides it",
     "FF_DEBUG": "if set, print a traceback with every error",
 }
 
@@ -52,7 +52,7 @@ _REASON: Final = "reason to record in the operator log"
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Parse a command line, and fill in the URL and namespace from the environment.
+    """Parse a command line. ``settings.applied_settings`` adds what other sources say.
 
     Raises:
         SystemExit: the command line is invalid, or asks for help or the version.
@@ -61,21 +61,10 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     arguments = parser.parse_args(argv)
     if message := misplaced_option(arguments):
         parser.error(message)
-    from flowfabric.errors import InvalidInput
-    from flowfabric.settings import variable
-
     parsed = vars(arguments)
     if specs := parsed.get("action_specs"):
         arguments.writes = specs[arguments.action].writes
-    arguments.url_given, arguments.namespace_given = parsed.get("url"), parsed.get("namespace")
-    try:
-        arguments.url = arguments.url_given or variable("FF_URL") or constants.DEFAULT_URL
-        arguments.namespace = (
-            arguments.namespace_given or variable("FF_NAMESPACE") or constants.DEFAULT_NAMESPACE
-        )
-    except InvalidInput as error:
-        parser.error(str(error).rstrip("."))
-    arguments.json = parsed.get("json", False)
+    arguments.json, arguments.config = parsed.get("json", False), parsed.get("config")
     return arguments
 
 
@@ -142,7 +131,6 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("[APP]", "the app, as a Python file or as module:attribute", default="app.py", shown="app.py")
     address = f"{constants.DEFAULT_LISTEN_ADDRESS}, or the next free port"
     verb.add("--listen ADDRESS", "host and port of the web page", shown=address)
-    verb.set_defaults(config=None)
 
     summary = "run an app's handlers until SIGTERM or SIGINT, then shut down gracefully"
     verb = _verb(verbs, "worker", summary, "worker:work", writes=True)
@@ -345,7 +333,7 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add(
         "--person PERSON", "make the link personal, so that its answer is always recorded under this name"
     )
-    verb.add("--public-url URL", "the server's public URL", shown="FF_PUBLIC_URL")
+    verb.add("--public-url URL", "the server's public URL", shown="FF_PUBLIC_URL, else the server in --url")
 
 
 def _budget_verb(verbs: Any) -> None:
@@ -596,7 +584,7 @@ def _keys_verb(verbs: Any) -> None:
         "how long tokens signed with the previous key stay valid",
         values.duration_ms,
         default=constants.DEFAULT_HMAC_GRACE_MS,
-        shown=f"{constants.DEFAULT_HMAC_GRACE_MS // 3_600_000}h",
+        shown=f"FF_WAITPOINT_HMAC_GRACE_MS, else {constants.DEFAULT_HMAC_GRACE_MS // 3_600_000}h",
     )
 
     verb.add_action("list", "list the signing keys, without their secrets", writes=False)
@@ -746,7 +734,6 @@ def _supervision_options(verb: Parser) -> None:
 
 def _process_options(verb: Parser) -> None:
     """Add the options that servers and workers share."""
-    verb.add("--config FILE", "TOML file of settings; flags and environment variables override it")
     text = f"log format: {_either(constants.LOG_FORMATS)}"
     verb.add("--log-format FORMAT", text, choices=constants.LOG_FORMATS, shown=constants.DEFAULT_LOG_FORMAT)
     text = f"minimum log level: {_either(constants.LOG_LEVELS)}"

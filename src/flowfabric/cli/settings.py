@@ -1,59 +1,93 @@
-"""Loading of server and worker settings from flags, the environment and the settings file."""
+"""The settings of every command: a flag overrides a variable, which overrides the settings file."""
 
 from __future__ import annotations
 
 import logging
 import os
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flowfabric.cli.exits import invalid_as_usage
 from flowfabric.settings import (
-    COMMON,
     EVERYTHING,
-    WORKER,
     fill_environment,
     read_file,
     read_values,
+    require_chosen_store,
     unread_variables,
     variable,
 )
+from flowfabric.util import constants
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Iterable, Iterator
+
+    from flowfabric.settings import Setting
 
 log = logging.getLogger("flowfabric.cli")
 
 
-def settings_file(arguments: Namespace) -> Path | None:
-    """Return the path of the settings file given by ``--config`` or ``FF_CONFIG``, if any.
+class Sources(NamedTuple):
+    """The places that a command's settings come from, kept apart so that an error can name its source."""
+
+    flags: dict[str, Any]
+    environment: dict[str, str]
+    file: Path | None
+    file_values: dict[str, str]
+
+    def read(self, settings: Iterable[Setting]) -> dict[str, Any]:
+        """Return the values of these settings by name.
+
+        Raises:
+            UsageError: a value is invalid.
+        """
+        with invalid_as_usage():
+            return read_values(settings, self.flags, self.environment, self.file_values)
+
+    def value(self, name: str) -> Any:
+        """Return the value of one setting, as ``read`` does."""
+        return self.read(setting for setting in EVERYTHING if setting.name == name)[name]
+
+
+@contextmanager
+def applied_settings(arguments: Namespace) -> Iterator[None]:
+    """Set ``arguments.settings``, ``url`` and ``namespace``, and export the settings file during the block.
+
+    Apps, clients and child processes read only the environment, so the file's values are copied there.
 
     Raises:
-        UsageError: ``FF_CONFIG`` is set but empty.
+        UsageError: the settings file is unreadable, or the store or the namespace is not named properly.
     """
     with invalid_as_usage():
         name = arguments.config or variable("FF_CONFIG")
-    return Path(name) if name else None
+        file = Path(name) if name else None
+        flags = {
+            setting.name: vars(arguments).get(setting.name) for setting in EVERYTHING if setting.has_flag
+        }
+        sources = Sources(flags, dict(os.environ), file, read_file(file))
+        url = sources.value("url")
+        # An app may name its own store.
+        if vars(arguments).get("app") is None:
+            require_chosen_store(os.environ, url)
+    arguments.settings = sources
+    arguments.url_given, arguments.url = flags["url"], url or constants.DEFAULT_URL
+    arguments.namespace_given = flags["namespace"]
+    arguments.namespace = sources.value("namespace") or constants.DEFAULT_NAMESPACE
 
-
-def settings_flags(arguments: Namespace) -> dict[str, Any]:
-    """Return the settings given as command-line flags, by name. The value is None for an omitted flag."""
-    flags = {**vars(arguments), "url": arguments.url_given, "namespace": arguments.namespace_given}
-    return {setting.name: flags.get(setting.name) for setting in EVERYTHING if setting.has_flag}
-
-
-def worker_settings(arguments: Namespace) -> dict[str, Any]:
-    """Return a worker's settings, and copy the settings file into the environment for the app to read.
-
-    Raises:
-        UsageError: a value is invalid.
-    """
-    file = settings_file(arguments)
-    with invalid_as_usage():
-        file_values = read_file(file)
-        settings = read_values((*COMMON, *WORKER), settings_flags(arguments), os.environ, file_values)
-    fill_environment(file_values, os.environ)
-    return settings
+    exported = dict(sources.environment)
+    fill_environment(sources.file_values, exported)
+    if file is not None:
+        exported["FF_CONFIG"] = str(file.absolute())
+    changes = dict(exported.items() - sources.environment.items())
+    os.environ.update(changes)
+    try:
+        yield
+    finally:
+        for name in changes:
+            os.environ.pop(name, None)
+        os.environ.update({name: text for name, text in sources.environment.items() if name in changes})
 
 
 def warn_of_unread_variables() -> None:

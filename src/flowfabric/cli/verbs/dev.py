@@ -22,6 +22,7 @@ from flowfabric.client.registry import HandlerRegistry
 from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
+from flowfabric.settings import variable
 from flowfabric.stores.urls import is_in_memory, is_server, store_for
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ def dev(arguments: Namespace) -> int:
     from flowfabric.observability.logs import configure_logging
 
     settings = settings_of(arguments)
-    configure_logging(settings.log_format, "warning")
+    configure_logging(settings.log_format, settings.log_level if variable("FF_LOG_LEVEL") else "warning")
     folder, module_name, attribute = _locate(arguments.app)
     module = import_app_module(folder, module_name)
     if module is None:

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import json
 import logging
-import os
 import signal
 import sys
 import time
@@ -17,7 +16,7 @@ from msgspec.structs import asdict
 from flowfabric.cli.exits import invalid_as_usage, needing_extra
 from flowfabric.cli.output import print_json, print_result
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
-from flowfabric.cli.settings import settings_file, settings_flags, warn_of_unread_variables
+from flowfabric.cli.settings import warn_of_unread_variables
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.cli.verbs.maintenance import configured_retention_ms
 from flowfabric.cli.verbs.worker import shown_store
@@ -28,7 +27,6 @@ from flowfabric.engine.engine import Engine
 from flowfabric.engine.outages import OUTDATED
 from flowfabric.errors import StoreReplaced
 from flowfabric.observability.logs import configure_logging
-from flowfabric.settings import DEFAULT_URL, fill_environment, read_file, require_chosen_store, variable
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import store_for
 
@@ -74,22 +72,19 @@ def make_token(arguments: Namespace) -> int:
 
 
 def settings_of(arguments: Namespace) -> Settings:
-    """Return a server's settings, and copy the settings file into the environment for an app to read."""
+    """Return a server's settings."""
     with needing_extra("server"):
         from flowfabric.server.settings import read_settings
-    file = settings_file(arguments)
+    sources = arguments.settings
     with invalid_as_usage():
-        settings = read_settings(settings_flags(arguments), os.environ, file)
-        fill_environment(read_file(file), os.environ)
-        require_chosen_store(os.environ, arguments.url_given or variable("FF_URL"))
-    return settings
+        return read_settings(sources.flags, sources.environment, sources.file)
 
 
 async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[Duty, ...]) -> None:
     from flowfabric.server.runner import make_server
 
     warn_of_unread_variables()
-    url = arguments.url_given or variable("FF_URL") or DEFAULT_URL
+    url = arguments.url
     metrics = make_metrics() if settings.options.metrics or settings.metrics_listen else None
     tracing = make_tracing() if settings.traces else None
     layers = [instrument.layer for instrument in (metrics, tracing) if instrument is not None]

@@ -162,6 +162,8 @@ async def token(arguments: Namespace) -> int:
 
 async def link(arguments: Namespace) -> int:
     """Run ``flowfabric link``."""
+    server_url = arguments.url if is_server(arguments.url) else None
+    public_url = arguments.public_url or arguments.settings.value("public_url") or server_url
     async with open_engine(arguments) as engine:
         handle = Run[object](lambda: engine, arguments.execution_id, arguments.namespace)
         with invalid_as_usage():
@@ -170,7 +172,7 @@ async def link(arguments: Namespace) -> int:
                 question=arguments.question,
                 choices=dict(arguments.choices),
                 person=arguments.person,
-                public_url=arguments.public_url or (arguments.url if is_server(arguments.url) else None),
+                public_url=public_url,
             )
     return print_result(arguments, {"execution_id": arguments.execution_id, "link": url}, url)
 

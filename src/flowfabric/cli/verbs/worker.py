@@ -18,12 +18,13 @@ from flowfabric.cli.exits import INTERRUPTED, LIMIT_REACHED, OK, UsageError
 from flowfabric.cli.forced_exit import ForcedExit, exit_now
 from flowfabric.cli.output import print_json
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
-from flowfabric.cli.settings import warn_of_unread_variables, worker_settings
+from flowfabric.cli.settings import warn_of_unread_variables
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
 from flowfabric.observability.logs import configure_logging
+from flowfabric.settings import COMMON, WORKER
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
@@ -48,7 +49,7 @@ log = logging.getLogger("flowfabric.cli")
 
 def work(arguments: Namespace) -> int:
     """Run ``flowfabric worker``."""
-    settings = worker_settings(arguments)
+    settings = arguments.settings.read((*COMMON, *WORKER))
     configure_logging(settings["log_format"], settings["log_level"])
     warn_of_unread_variables()
     app = load_app(arguments.app)
