@@ -16,7 +16,7 @@ GLOBAL_OPTIONS = {"--help", "--url", "--namespace", "--config", "--json"}
 
 @pytest.fixture
 def help_of(capsys, monkeypatch):
-    monkeypatch.setenv("COLUMNS", "400")
+    monkeypatch.setenv("COLUMNS", "600")
     monkeypatch.setenv("NO_COLOR", "1")
 
     def help_of(*words: str) -> str:
@@ -70,7 +70,8 @@ def test_a_default_is_shown_only_for_the_action_that_applies_it(help_of) -> None
 
 @pytest.mark.parametrize("verb", VERBS)
 def test_every_option_belongs_to_an_action(verb) -> None:
-    flags = set(VERBS[verb]._option_string_actions) - GLOBAL_OPTIONS - {"-h"}
+    options = VERBS[verb]._option_string_actions.items()
+    flags = {getattr(option, "flag", flag) for flag, option in options} - GLOBAL_OPTIONS - {"-h"}
     assert flags == {flag for spec in VERBS[verb].specs.values() for flag in spec.options}
 
 
@@ -96,4 +97,4 @@ def test_the_reference_has_a_section_for_each_action() -> None:
     page = render_cli_reference()
     for verb, action in [*ACTIONS, ("approvals", "revoke")]:
         assert f"### flowfabric {verb} {action}\n" in page
-    assert "flowfabric schedule backfill NAME START [END] [--reason TEXT]\n" in page
+    assert "flowfabric schedule backfill NAME START [END] [--because TEXT]\n" in page

@@ -25,7 +25,14 @@ class Parser(argparse.ArgumentParser):
         self.register("type", None, values.filled)
 
     def add(
-        self, usage: str, text: str, convert: Any = None, *, shown: object = None, **options: Any
+        self,
+        usage: str,
+        text: str,
+        convert: Any = None,
+        *,
+        shown: object = None,
+        formerly: str = "",
+        **options: Any,
     ) -> argparse.Action:
         """Add an argument, spelled as in a usage line.
 
@@ -35,8 +42,12 @@ class Parser(argparse.ArgumentParser):
             text: the argument's help text.
             convert: the function that parses the argument's value.
             shown: the default value as the help text should show it.
+            formerly: the option's flag in earlier releases, which stays accepted. It has another meaning in
+                some other command.
             options: further keyword arguments for ``add_argument``.
         """
+        if formerly:
+            text = f"{text}; formerly {formerly}"
         if shown is not None:
             text = f"{text} (default: {shown})"
         flag, _, value = usage.rpartition(" ")
@@ -54,7 +65,11 @@ class Parser(argparse.ArgumentParser):
             options["nargs"] = "+"
         value = value.strip("[].")
         name = flag or options.pop("dest", value.lower())
-        return self.add_argument(name, metavar=value, type=convert, help=text, **options)
+        argument = self.add_argument(name, metavar=value, type=convert, help=text, **options)
+        if formerly:
+            options |= {"dest": argument.dest, "spelling_of": name}
+            self.add_argument(formerly, metavar=value, type=convert, help=argparse.SUPPRESS, **options)
+        return argument
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line usage error that points to ``--help``, and exit."""

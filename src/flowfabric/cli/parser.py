@@ -48,7 +48,7 @@ _SINCE: Final = (
     "a duration such as 1h30m or 1w, a date such as 2026-12-26 (from 00:00 UTC), "
     "or an ISO 8601 time with a UTC offset"
 )
-_REASON: Final = "reason to record in the operator log"
+_NOTE: Final = "note to record in the operator log"
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -178,7 +178,7 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("NAME", "the lock's name")
 
     verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions", writes=False)
-    _filter_options(verb, by_reason=True)
+    _filter_options(verb, failure_formerly="--reason")
     _page_options(verb)
 
     summary = "list execution kinds with their failure rates, waiting times and running times"
@@ -189,13 +189,13 @@ def _reading_verbs(verbs: Any) -> None:
     summary = "add up the costs of retained executions and their descendants by the value of a tag"
     verb = _verb(verbs, "cost", summary, "reports:show_costs", writes=False)
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
-    _filter_options(verb, by_reason=True)
+    _filter_options(verb, failure_formerly="--reason")
 
     summary = "write the executions that match a filter to standard output, with their inputs and results"
     verb = _verb(verbs, "export", summary, "exports:export", writes=False)
     text = "jsonl (one JSON object per line) or csv"
     verb.add("--format FORMAT", text, choices=("jsonl", "csv"), default="jsonl", shown="jsonl")
-    _filter_options(verb, by_reason=True)
+    _filter_options(verb, failure_formerly="--reason")
 
     summary = "show an execution's state, running steps, result or error, failed children and last steps"
     verb = _verb(verbs, "show", summary, "show:show", writes=False)
@@ -243,11 +243,12 @@ def _reading_verbs(verbs: Any) -> None:
 def _operating_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "cancel", "cancel unfinished executions", "executions:operate", writes=True)
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
+    _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add("--no-rollback", "cancel immediately, without running compensations")
 
     verb = _verb(verbs, "replay", "run finished executions again", "executions:operate", writes=True)
-    _ids_or_filter(verb, by_reason=True)
+    _ids_or_filter(verb, failure_formerly="--reason")
+    verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
     text = (
         "the complete corrected input, not only the changed fields, for one ID that has finished or is "
@@ -266,7 +267,7 @@ def _operating_verbs(verbs: Any) -> None:
     summary = "prevent workers from claiming executions until they are unpaused"
     verb = _verb(verbs, "pause", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", "reason to record with the pause", default="paused by an operator")
+    _note(verb, "note to record with the pause", default="paused by an operator")
 
     verb = _verb(
         verbs, "unpause", "let workers claim paused executions again", "executions:operate", writes=True
@@ -276,7 +277,7 @@ def _operating_verbs(verbs: Any) -> None:
     summary = "delete finished executions and their descendants for good, with all their data"
     verb = _verb(verbs, "delete", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
 
 
 def _signal_verbs(verbs: Any) -> None:
@@ -303,7 +304,7 @@ def _signal_verbs(verbs: Any) -> None:
     _id(verb)
     verb.add("NAME", "the approval's name")
     verb.add("PERSON", "the person to remove")
-    verb.add("--reason TEXT", _REASON)
+    _note(verb, default=None)
 
     verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal", writes=True)
     verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
@@ -341,7 +342,7 @@ def _budget_verb(verbs: Any) -> None:
     # Make NAME optional by clearing "required". If it were declared as [NAME], argparse would reject a name
     # that follows an option.
     verb.add("NAME", _POSITIONAL).required = False
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
     verb.add("--setting NAME...", "remove only the override of this setting, such as hard.tokens; repeatable")
     verb.add(
         "--dimension NAME",
@@ -373,9 +374,9 @@ def _budget_verb(verbs: Any) -> None:
     verb.add_action(
         "top", "list a budget's biggest spenders", "--dimension", "--limit", writes=False, takes=name
     )
-    verb.add_action("limit", "override a budget's limits", *limits, "--reason", writes=True, takes=name)
+    verb.add_action("limit", "override a budget's limits", *limits, "--because", writes=True, takes=name)
     summary = "restore a budget's declared limits"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
     verb.add_action("reset", "reset a budget's usage to zero", writes=True, takes=name, strict=False)
 
 
@@ -393,7 +394,7 @@ def _quota_verb(verbs: Any) -> None:
     verb.add("--concurrent N", limits["--concurrent"], values.whole, default=0, shown=0)
     text = "remove only the override of window_seconds, max_requests or max_concurrent; repeatable"
     verb.add("--setting NAME...", text)
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
 
     name = {"NAME": "the quota policy's name or id"}
     verb.add_action(
@@ -404,9 +405,9 @@ def _quota_verb(verbs: Any) -> None:
         "show", "show a quota policy's limits, overrides and busiest keys", writes=False, takes=name
     )
     summary = "override a quota policy's limits; omitted limits stay unchanged"
-    verb.add_action("limit", summary, "--reason", writes=True, takes=name | limits)
+    verb.add_action("limit", summary, "--because", writes=True, takes=name | limits)
     summary = "restore a quota policy's declared limits"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
 
 
 def _flow_verb(verbs: Any) -> None:
@@ -414,14 +415,15 @@ def _flow_verb(verbs: Any) -> None:
     verb.add("[SUBJECT]", _POSITIONAL)
     verb.add("--idempotency-key KEY", "deduplication key; submitting it again returns the existing flow")
     _page_options(verb)
-    verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
+    _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add(
-        "--policy POLICY",
+        "--cancel-policy POLICY",
         "which members to cancel: cancel_all (all unfinished members), cancel_pending (members that have "
         "not started) or cancel_flow_only (no members)",
         choices=constants.FLOW_CANCELLATION_POLICIES,
         default="cancel_all",
         shown="cancel_all",
+        formerly="--policy",
     )
 
     verb.add("--yes", "do not ask for confirmation on a terminal")
@@ -431,22 +433,17 @@ def _flow_verb(verbs: Any) -> None:
     verb.add_action("list", "list flows", *_PAGE, writes=False)
     verb.add_action("show", "show a flow's state and its graph of members", writes=False, takes=flow_id)
     verb.add_action("members", "list a flow's members", *_PAGE, writes=False, takes=flow_id)
-    verb.add_action("cancel", "cancel a flow", "--reason", "--policy", writes=True, takes=flow_id)
+    verb.add_action("cancel", "cancel a flow", "--because", "--cancel-policy", writes=True, takes=flow_id)
     summary = "delete a flow that has ended for good, with its members and all their data"
-    verb.add_action("delete", summary, "--yes", writes=True, takes=flow_id | {"--reason": _REASON})
+    verb.add_action("delete", summary, "--yes", writes=True, takes=flow_id | {"--because": _NOTE})
 
 
 def _lane_verb(verbs: Any) -> None:
     verb = _verb_with_actions(verbs, "lane", "list lanes and change their state", "lanes:manage_lanes")
     verb.add("[NAME...]", _POSITIONAL, dest="lanes")
-    verb.add(
-        "--reason TEXT",
-        "reason for the change, which is also shown on the lane's waiting executions",
-        str,
-        default="",
-    )
+    _note(verb, "note for the operator log, which is also shown on the lane's waiting runs")
     verb.add("--limit N", "maximum number of lanes to list", values.positive, default=100, shown=100)
-    verb.add("--cursor NAME", "start the list after this lane")
+    verb.add("--cursor CURSOR", "start the list after this lane")
     count = constants.FLOW_PARTITIONS
     verb.add(
         "--partitions N",
@@ -463,7 +460,9 @@ def _lane_verb(verbs: Any) -> None:
         "drain": "reject new submissions to lanes; workers still claim from them",
         "disable": "reject new submissions to lanes, and stop workers from claiming from them",
     }.items():
-        verb.add_action(action, summary, "--reason", writes=True, takes={"NAME...": f"the lanes to {action}"})
+        verb.add_action(
+            action, summary, "--because", writes=True, takes={"NAME...": f"the lanes to {action}"}
+        )
     summary = "show which lanes share a partition when execution ids are partitioned by lane"
     lanes = {"[NAME...]": "the lanes to compare (default: all lanes in the store)"}
     verb.add_action("collisions", summary, "--partitions", writes=False, takes=lanes)
@@ -475,12 +474,12 @@ def _workers_verb(verbs: Any) -> None:
     verb.add("[INSTANCE]", _POSITIONAL)
     verb.add("--lane NAME", "only workers that claim from this lane")
     _page_options(verb)
-    verb.add("--reason TEXT", _REASON, default="marked by an operator")
+    _note(verb, default="marked by an operator")
 
     verb.add_action("list", "list registered workers", "--lane", *_PAGE, writes=False)
     instance = {"INSTANCE": "the worker's instance id, as shown by 'workers list'"}
     verb.add_action(
-        "dead", "mark a worker as dead and revoke its leases", "--reason", writes=True, takes=instance
+        "dead", "mark a worker as dead and revoke its leases", "--because", writes=True, takes=instance
     )
 
 
@@ -488,16 +487,16 @@ def _declarations_verb(verbs: Any) -> None:
     summary = "inspect or delete the handler declarations that workers have published"
     verb = _verb_with_actions(verbs, "declarations", summary, "declarations:manage_declarations")
     verb.add("[KIND]", _POSITIONAL)
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
 
-    # The list and show actions do not reject other actions' options. manage_declarations checks --reason
-    # itself, and accepts an empty reason with any action.
+    # The list and show actions do not reject other actions' options. manage_declarations checks --because
+    # itself, and accepts an empty note with any action.
     kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this execution kind"}
     verb.add_action("list", "list handler declarations", writes=False, takes=only_kind, strict=False)
     verb.add_action(
         "show", "show a kind's declarations with their schemas", writes=False, takes=kind, strict=False
     )
-    verb.add_action("delete", "delete a kind's declarations", "--reason", writes=True, takes=kind)
+    verb.add_action("delete", "delete a kind's declarations", "--because", writes=True, takes=kind)
 
 
 def _schedule_verb(verbs: Any) -> None:
@@ -523,7 +522,7 @@ def _schedule_verb(verbs: Any) -> None:
     text = "remove only the override of this setting: when, overlap, catch_up or jitter_ms; repeatable"
     verb.add("--setting NAME...", text)
     submission_flags = _submission_options(verb, "schedule")
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
     instant = "a date (from 00:00 in the schedule's time zone), or an ISO 8601 time with a UTC offset"
     verb.add("--after INSTANT", f"list only times after this one: {instant}", shown="now")
     verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
@@ -542,27 +541,27 @@ def _schedule_verb(verbs: Any) -> None:
         takes=name | {"KIND": _KIND, "[INPUT]": f"input of each execution: {_JSON} (default: null)"},
     )
     summary = "override a schedule's timing; omitted options stay unchanged"
-    verb.add_action("change", summary, "--reason", writes=True, takes=name | timing)
+    verb.add_action("change", summary, "--because", writes=True, takes=name | timing)
     summary = "restore a schedule's declared timing"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
     verb.add_action(
-        "pause", "stop a schedule from submitting executions", "--reason", writes=True, takes=name
+        "pause", "stop a schedule from submitting executions", "--because", writes=True, takes=name
     )
     verb.add_action(
         "resume",
         "resume a paused schedule, starting with its next scheduled time",
-        "--reason",
+        "--because",
         writes=True,
         takes=name,
     )
-    verb.add_action("trigger", "submit one execution of a schedule now", "--reason", writes=True, takes=name)
+    verb.add_action("trigger", "submit one execution of a schedule now", "--because", writes=True, takes=name)
     period = {
         "START": f"start of the period: {instant}",
         "[END]": "end of the period, exclusive (default: now)",
     }
     summary = "run a schedule for a past period, skipping the times that have already run"
-    verb.add_action("backfill", summary, "--reason", writes=True, takes=name | period)
-    verb.add_action("delete", "delete a schedule", "--reason", writes=True, takes=name)
+    verb.add_action("backfill", summary, "--because", writes=True, takes=name | period)
+    verb.add_action("delete", "delete a schedule", "--because", writes=True, takes=name)
     verb.add_action(
         "next",
         "print the next times that match a cron expression, without connecting to a store",
@@ -716,7 +715,7 @@ def _submission_options(verb: Parser, subject: Subject) -> list[str]:
         "overlap": values.overlap,
     }
     for option, flag in flags_of(subject):
-        verb.add(flag.usage, flag.text, converters.get(option.form), shown=flag.shown)
+        verb.add(flag.usage, flag.text, converters.get(option.form), shown=flag.shown, formerly=flag.formerly)
     return [flag.name for _, flag in flags_of(subject)]
 
 
@@ -745,7 +744,7 @@ def _process_options(verb: Parser) -> None:
     verb.add("--metrics-listen ADDRESS", text, shown="FF_METRICS_LISTEN_ADDR")
 
 
-def _filter_options(verb: Parser, *, by_reason: bool) -> None:
+def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     """Add the options that select executions; ``verbs.lists.filter_of`` reads them."""
     verb.add("--kind KIND", "only executions of this kind")
     text = (
@@ -754,10 +753,8 @@ def _filter_options(verb: Parser, *, by_reason: bool) -> None:
     )
     verb.add("--state STATE", text, values.state, choices=(*constants.STATES, "open", "retrying"))
     verb.add("--lane NAME", "only executions in this lane")
-    verb.set_defaults(failure_reason=None)
-    if by_reason:
-        text = "only executions whose failure, retry or cancellation reason contains this text"
-        verb.add("--reason TEXT", text, dest="failure_reason")
+    text = "only runs whose failure, retry or cancellation reason contains this text"
+    verb.add("--failure TEXT", text, formerly=failure_formerly)
     verb.add("--tag KEY=VALUE...", "only executions with this tag; repeatable", values.tag)
     verb.add(
         "--since TIME",
@@ -765,11 +762,18 @@ def _filter_options(verb: Parser, *, by_reason: bool) -> None:
         values.since,
     )
     verb.add("--key KEY", "only executions submitted with this idempotency key")
-    verb.add("--version N", "only executions that started with this handler version", values.whole)
+    text = "only runs that started with this handler version"
+    verb.add("--handler-version N", text, values.whole, formerly="--version")
     verb.add("--parent ID", "only the children of this execution", values.execution_id)
     verb.add("--schedule NAME", "only executions submitted by this schedule")
     verb.add("--open", "only unfinished executions")
     verb.add("--retrying", "only executions that are being retried after a failed attempt")
+
+
+def _note(verb: Parser, text: str = _NOTE, default: str | None = "") -> None:
+    """Add the option for an operator's note, which may be empty only where its default is."""
+    convert = str if default == "" else None
+    verb.add("--because TEXT", text, convert, default=default, dest="reason", formerly="--reason")
 
 
 def _correction(verb: Parser) -> None:
@@ -780,9 +784,9 @@ def _correction(verb: Parser) -> None:
     verb.add("--trust-journal", text)
 
 
-def _ids_or_filter(verb: Parser, *, by_reason: bool = False) -> None:
+def _ids_or_filter(verb: Parser, *, failure_formerly: str = "") -> None:
     verb.add("[ID...]", "execution ids; omit them to use a filter", values.execution_id, dest="execution_ids")
-    _filter_options(verb, by_reason=by_reason)
+    _filter_options(verb, failure_formerly=failure_formerly)
     verb.add("--yes", "act on all matching executions without asking for confirmation")
 
 

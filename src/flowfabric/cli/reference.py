@@ -23,7 +23,10 @@ With `--json`, a command prints one JSON document.
 Field names are those of the contracts; `result_json` is the decoded form of `result`.
 
 Write execution ids in full, and quote them because they contain braces: `'{fp:7}:01997b3e-…'`.
-Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1h30m`.
+Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1w`, `1h30m`.
+
+An option has one meaning in all commands: `--failure` selects runs, and `--because` is a note.
+A flag that is marked "formerly" still works in that command.
 """
 
 
@@ -34,9 +37,7 @@ def render_cli_reference() -> str:
     parts = [INTRODUCTION, "## Global options\n", _table("option", _help_texts(common))]
     parts += ["## Environment\n", _table("variable", ENVIRONMENT)]
     parts += ["## Exit codes\n", _table("code", EXIT_CODES)]
-    # In some subcommands, --version is a filter rather than the global option, so it must stay in their
-    # argument tables.
-    common_names = {argument.dest for argument in common} - {"version"}
+    common_names = {argument.dest for argument in common}
     for verb in verb_parsers(parser).values():
         actions = verb_parsers(verb)
         if isinstance(verb, ActionParser):
@@ -62,7 +63,11 @@ def verb_parsers(parser: argparse.ArgumentParser) -> dict[str, argparse.Argument
 
 def _section(level: str, parser: argparse.ArgumentParser, common_names: set[str]) -> list[str]:
     """Render the heading, usage line and argument table of a subcommand or action, without global options."""
-    own = [argument for argument in _arguments(parser) if argument.dest not in common_names]
+    own = [
+        argument
+        for argument in _arguments(parser)
+        if argument.dest not in common_names and argument.help != argparse.SUPPRESS
+    ]
     words = (
         f"[{_spelling(argument)}]"
         if argument.option_strings or argument.nargs in ("?", "*")

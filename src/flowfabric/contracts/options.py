@@ -23,6 +23,8 @@ class Flag(NamedTuple):
     usage: str
     text: str
     shown: str | None = None
+    formerly: str = ""
+    """The flag of earlier releases, which stays accepted."""
 
     @property
     def name(self) -> str:
@@ -100,9 +102,10 @@ OPTIONS: Final = (
         "limits",
         "amounts",
         Flag(
-            "--limit NAME=NUMBER...",
+            "--max-usage NAME=NUMBER...",
             "maximum usage of the execution and its children, such as tokens=1000; repeatable",
             "the handler's limits",
+            formerly="--limit",
         ),
     ),
     _everywhere(

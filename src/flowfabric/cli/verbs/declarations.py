@@ -26,7 +26,7 @@ def manage_declarations(arguments: Namespace) -> int:
             f"'declarations {arguments.action}' needs a kind. Run 'declarations list' to see the known kinds."
         )
     if arguments.reason and arguments.action != "delete":
-        raise UsageError("--reason can only be used with 'declarations delete'.")
+        raise UsageError("--because can only be used with 'declarations delete'.")
     return run({"list": _list, "show": _show, "delete": _delete}[arguments.action](arguments))
 
 

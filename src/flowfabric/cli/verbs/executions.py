@@ -6,11 +6,14 @@ All of them except ``fork`` take either execution ids or a filter.
 from __future__ import annotations
 
 import asyncio
+import shlex
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from flowfabric.cli.confirmation import counted, is_confirmed, is_interactive
 from flowfabric.cli.exits import OK, REFUSED, UsageError
-from flowfabric.cli.options import given_options
+from flowfabric.cli.options import given_options, typed_flag
 from flowfabric.cli.output import (
     end_progress,
     print_note,
@@ -21,7 +24,7 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.values import json_payload
-from flowfabric.cli.verbs.lists import filter_of
+from flowfabric.cli.verbs.lists import filter_of, shown_filter
 from flowfabric.client.bulk import complete_bulk
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
@@ -37,6 +40,7 @@ from flowfabric.contracts.bulk import (
     StartBulkArgs,
     StopBulkArgs,
 )
+from flowfabric.contracts.counts import CountExecutionsArgs
 from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs, ExecutionsDeleted
 from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
@@ -51,6 +55,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.base import Command
+    from flowfabric.engine.interface import AnyEngine
 
 ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
     BulkAct.REPLAY: (ReplayExecutionArgs, "Run them again?", "replayed"),
@@ -118,6 +123,7 @@ def operate(arguments: Namespace) -> int:
         raise UsageError(
             f"{arguments.verb} takes either ids or a filter (such as --kind invoice)"
             + (", but not both." if ids else ", and has got neither.")
+            + _meaning_of_reason(arguments)
         )
     command_class, _, _ = ACTS[arguments.verb]
     commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]
@@ -126,6 +132,15 @@ def operate(arguments: Namespace) -> int:
     if arguments.verb == BulkAct.DELETE and not arguments.yes and not _is_deletion_confirmed(arguments):
         return REFUSED
     return run(_execute_each(arguments, commands))
+
+
+def _meaning_of_reason(arguments: Namespace) -> str:
+    """Return a sentence to append that says what ``--reason`` means in this command, if it was given."""
+    if typed_flag(arguments, "--because") == "--reason" and arguments.failure is None:
+        return " Here --reason is a note and selects nothing; --failure selects."
+    if typed_flag(arguments, "--failure") == "--reason" and not typed_flag(arguments, "--because"):
+        return " Here --reason selects runs; --because is a note."
+    return ""
 
 
 def _is_deletion_confirmed(arguments: Namespace) -> bool:
@@ -158,7 +173,7 @@ def delete_flow(arguments: Namespace, flow_id: str) -> int:
         total = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, dry_run=True))).executions
         if not is_confirmed(f"The flow has {counted(total)}.", "Delete it for good?"):
             return REFUSED
-    reason = arguments.reason if "--reason" in given_options(arguments) else ""
+    reason = arguments.reason if "--because" in given_options(arguments) else ""
     deleted = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, reason=reason)))
     return print_result(arguments, deleted, f"deleted the flow {flow_id} with {counted(deleted.executions)}")
 
@@ -182,8 +197,16 @@ def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
     """
     request, count, oldest_at = run(_prepare(arguments, selection))
     _, question, done = ACTS[request.act]
-    summary = f"{counted(count)}, the oldest from {shown_time(oldest_at)}."
-    if count and not arguments.yes and not is_confirmed(summary, question):
+    summary = (
+        f"{counted(count)}, the oldest from {shown_time(oldest_at)}."
+        if count
+        else f"No run to {request.act}."
+    )
+    summary += f" Filter: {shown_filter(request.filter)}, in the namespace {arguments.namespace}."
+    summary = printable(summary + _meaning_of_reason(arguments))
+    if arguments.yes or not count:
+        print_note(summary)
+    elif not is_confirmed(summary, question):
         return REFUSED
     bulk = run(_complete(arguments, request, count)) if count else None
     count = 0 if bulk is None else bulk.done
@@ -213,6 +236,8 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
             reason=getattr(arguments, "reason", ""),
             as_of=now,
         )
+        if typed_flag(arguments, "--because") == "--reason" and selection.reason is None:
+            await _require_reason_as_note(engine, request)
         parts = [
             part async for part in pages(engine, PreviewBulkArgs(act=request.act, filter=request.filter))
         ]
@@ -220,6 +245,28 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
         print_note(f"Attached children are replayed through their parents; left out: {children}.")
     _note_merged(sum(part.merged for part in parts))
     return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
+
+
+async def _require_reason_as_note(engine: AnyEngine, request: StartBulkArgs) -> None:
+    """Refuse a ``--reason`` that was probably meant as the filter that it is in ``list``.
+
+    Raises:
+        UsageError: as a filter, the text would match some of the selected runs, but not all.
+    """
+
+    async def count(selection: ExecutionFilter) -> int:
+        return sum([part.count async for part in pages(engine, CountExecutionsArgs(filter=selection))])
+
+    # Runs that an earlier cancellation with the same note has ended are not selected again.
+    selected = request.filter if request.act is BulkAct.DELETE else replace(request.filter, open=True)
+    matching = await count(replace(selected, reason=request.reason)) if request.reason.strip() else 0
+    if matching and matching < (total := await count(selected)):
+        text = shlex.quote(request.reason)
+        raise UsageError(
+            f"--reason is ambiguous: as a filter it matches {matching} of the {total} selected runs, but "
+            f"{request.act} takes it as a note. Write --failure {text} to {request.act} only those, "
+            f"or --because {text} to {request.act} all {total}. Nothing was changed."
+        )
 
 
 async def _complete(arguments: Namespace, request: StartBulkArgs, count: int) -> BulkView:

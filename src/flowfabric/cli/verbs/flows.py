@@ -200,7 +200,7 @@ async def _cancel(arguments: Namespace) -> int:
     command = CancelFlowArgs(
         flow_id=arguments.subject,
         reason=arguments.reason,
-        cancellation_policy=FlowCancellationPolicy(arguments.policy),
+        cancellation_policy=FlowCancellationPolicy(arguments.cancel_policy),
         wait=True,
     )
     result = await execute(arguments, command)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -10,7 +11,9 @@ from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
+from flowfabric.contracts.states import state_word
 from flowfabric.contracts.wire import to_wire
+from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -56,14 +59,32 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
     selection = ExecutionFilter(
         kind=arguments.kind,
         lane=arguments.lane,
-        reason=arguments.failure_reason,
+        reason=arguments.failure,
         tags=dict(arguments.tag),
         since=arguments.since,
         schedule=arguments.schedule,
-        version=arguments.version,
+        version=arguments.handler_version,
         parent_id=arguments.parent,
         idempotency_key=arguments.key,
         open=arguments.open,
         retrying=arguments.retrying,
     )
     return selection if arguments.state is None else replace(selection, **state_condition(arguments.state))
+
+
+def shown_filter(selection: ExecutionFilter) -> str:
+    """Format a filter whose times are resolved as the options that list the same runs."""
+    options = [
+        ("--kind", selection.kind),
+        ("--state", selection.state and state_word(selection.state)),
+        ("--lane", selection.lane),
+        ("--failure", selection.reason),
+        *(("--tag", f"{key}={value}") for key, value in selection.tags.items()),
+        ("--since", None if selection.since is None else shown_time(int(selection.since))),
+        ("--key", selection.idempotency_key),
+        ("--handler-version", selection.version),
+        ("--parent", selection.parent_id),
+        ("--schedule", selection.schedule),
+    ]
+    words = [word for flag, value in options if value is not None for word in (flag, str(value))]
+    return shlex.join(words + ["--open"] * selection.open + ["--retrying"] * selection.retrying)
