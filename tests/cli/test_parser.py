@@ -66,7 +66,7 @@ def test_every_verb_has_help(verb: str, capsys: pytest.CaptureFixture[str]) -> N
     [
         ("replay", "the complete corrected input"),
         ("refuse", "every field that its type requires"),
-        ("steps", "show --key KEY"),
+        ("steps", "omit it with --key"),
         ("cost", "retained executions"),
         ("worker", "ff_execution_ended_total"),
     ],

@@ -40,16 +40,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def run_verb() -> int:
         with loading():
+            from flowfabric.cli.session import run
             from flowfabric.cli.settings import applied_settings
 
             verb = getattr(import_module(module), name)
         with applied_settings(arguments):
-            code = verb(arguments)
-            if isinstance(code, int):
-                return code
-            from flowfabric.cli.session import run
+            if "key_choice" in arguments and arguments.key is not None:
+                from flowfabric.cli.run_keys import run_with_key
 
-            return int(run(code))
+                setattr(arguments, arguments.key_replaces, run(run_with_key(arguments, arguments.key_choice)))
+            code = verb(arguments)
+            return code if isinstance(code, int) else int(run(code))
 
     return run_guarded(run_verb)
 

@@ -6,7 +6,7 @@ import argparse
 import copy
 import sys
 from functools import cache
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeAlias
 
 from flowfabric.cli import values
 from flowfabric.cli.exits import USAGE
@@ -15,6 +15,9 @@ from flowfabric.util import constants
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+KeyChoice: TypeAlias = Literal["newest", "open", "only"]
+"""Which run a command takes if several have its ``--key``: the newest, the only open one, or none."""
 
 
 class Parser(argparse.ArgumentParser):
@@ -71,12 +74,51 @@ class Parser(argparse.ArgumentParser):
             self.add_argument(formerly, metavar=value, type=convert, help=argparse.SUPPRESS, **options)
         return argument
 
+    def add_key(self, choice: KeyChoice, replaces: str, text: str) -> None:
+        """Add ``--key``. Before the command runs, its run's id is stored in the argument ``replaces``."""
+        taken = {"newest": "the newest is used", "open": "only one may be open", "only": "give the id"}
+        self.add("--key KEY", f"{text}; if several runs have it, {taken[choice]}")
+        self.set_defaults(key_choice=choice, key_replaces=replaces)
+
     def error(self, message: str) -> NoReturn:
         """Print a one-line usage error that points to ``--help``, and exit."""
         from flowfabric.util.escapes import escape_line
 
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
+
+
+class RunParser(Parser):
+    """The parser of a subcommand whose first argument is a run's id, which ``--key`` may replace."""
+
+    def add_run(self, choice: KeyChoice, *, is_alone: bool = True) -> None:
+        """Add ``ID`` and ``--key``. ``is_alone`` says that no other positional argument follows."""
+        text = "the run's full id, as `list` prints it; omit it with --key"
+        self._id = self.add("[ID]" if is_alone else "ID", text, values.execution_id, dest="execution_id")
+        self.add_key(choice, "execution_id", "the run's idempotency key, in place of ID")
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments, without expecting an id if ``--key`` is among them.
+
+        An optional id would not do: argparse would give it the value of the argument that follows it.
+        """
+        words = args[: args.index("--")] if "--" in args else args
+        has_key = any(word.partition("=")[0] == "--key" for word in words)
+        if has_key and words[0].startswith("{fp:"):
+            self.error("give either ID or --key, but not both")
+        position = self._actions.index(self._id)
+        if has_key:
+            del self._actions[position]
+        try:
+            parsed, extra = super().parse_known_args(args, namespace)
+        finally:
+            if has_key:
+                self._actions.insert(position, self._id)
+        if has_key and any(not word.startswith("-") for word in extra[:1]):
+            self.error("there are too many arguments; give either ID or --key, but not both")
+        if not has_key and parsed.execution_id is None:
+            self.error("give the run's ID, or its idempotency key with --key")
+        return parsed, extra
 
 
 class ActionParser(Parser):

@@ -9,9 +9,9 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from flowfabric.cli import values
-from flowfabric.cli.base_parser import ActionParser, Parser, as_sentence, common_options
+from flowfabric.cli.base_parser import ActionParser, KeyChoice, Parser, RunParser, as_sentence, common_options
 from flowfabric.cli.exits import EXIT_CODES
-from flowfabric.cli.options import misplaced_option
+from flowfabric.cli.options import given_options, misplaced_option
 from flowfabric.contracts.options import Form, Subject, flags_of
 from flowfabric.util import constants
 
@@ -61,6 +61,8 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     arguments = parser.parse_args(argv)
     if message := misplaced_option(arguments):
         parser.error(message)
+    if {"--execution", "--key"} <= given_options(arguments):
+        parser.error("give either --execution or --key, but not both")
     parsed = vars(arguments)
     if specs := parsed.get("action_specs"):
         arguments.writes = specs[arguments.action].writes
@@ -198,31 +200,24 @@ def _reading_verbs(verbs: Any) -> None:
     _filter_options(verb, failure_formerly="--reason")
 
     summary = "show an execution's state, running steps, result or error, failed children and last steps"
-    verb = _verb(verbs, "show", summary, "show:show", writes=False)
-    verb.add("[ID]", "the execution's full id; omit it with --key", values.execution_id, dest="execution_id")
-    verb.add("--key KEY", "show the newest execution that was submitted with this idempotency key")
+    verb = _run_verb(verbs, "show", summary, "show:show", writes=False, choice="newest")
     verb.add("--all", "also show all attempts, the whole journal and the latest events")
 
-    verb = _verb(
-        verbs, "steps", "list an execution's steps with their durations", "history:list_steps", writes=False
-    )
-    _id(verb)
+    summary = "list an execution's steps with their durations"
+    verb = _run_verb(verbs, "steps", summary, "history:list_steps", writes=False, choice="newest")
     verb.add("--slowest", "list the slowest steps first, instead of in the order in which they returned")
     _page_options(verb, limit=constants.PAGE_ROWS_MAX)
 
     summary = "print the records that an execution's handler has written with Python's logging"
-    verb = _verb(verbs, "logs", summary, "history:print_logs", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "logs", summary, "history:print_logs", writes=False, choice="newest")
     verb.add("--level LOWEST", "only records of this level and above: info, warning, error or critical")
     verb.add("--cursor CURSOR", "continue after a page that --json has printed")
 
     summary = "explain why an execution is not running, and how to unblock it"
-    verb = _verb(verbs, "explain", summary, "show:explain", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "explain", summary, "show:explain", writes=False, choice="newest")
 
     summary = "print an execution's stream frames as they are written, until it ends"
-    verb = _verb(verbs, "tail", summary, "events:tail", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "tail", summary, "events:tail", writes=False, choice="newest")
     either = verb.add_mutually_exclusive_group()
     either.add_argument(
         "--attempt", type=int, metavar="N", help="only the frames of this attempt; the first attempt is 0"
@@ -251,15 +246,14 @@ def _operating_verbs(verbs: Any) -> None:
     verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
     text = (
-        "the complete corrected input, not only the changed fields, for one ID that has finished or is "
-        f"held back for its input; `show` prints the stored one: {_JSON}"
+        "the complete corrected input, not only the changed fields, for one run (ID or --key) "
+        f"that has finished or is held back for its input; `show` prints the stored one: {_JSON}"
     )
     verb.add("--input INPUT", text, shown="the stored input")
     _correction(verb)
 
     summary = "submit a copy of an execution that continues from a given step"
-    verb = _verb(verbs, "fork", summary, "executions:fork", writes=True)
-    _id(verb)
+    verb = _run_verb(verbs, "fork", summary, "executions:fork", writes=True, choice="only", is_alone=False)
     verb.add("STEP", "name of the first step to run again")
     verb.add("--input INPUT", f"the copy's input: {_JSON}", shown="the original input")
     _correction(verb)
@@ -282,11 +276,9 @@ def _operating_verbs(verbs: Any) -> None:
 
 def _signal_verbs(verbs: Any) -> None:
     for name, approved in (("approve", True), ("refuse", False)):
-        verb = _verb(
-            verbs, name, f"{name} an execution's pending approval request", "signals:approve", writes=True
-        )
+        summary = f"{name} an execution's pending approval request"
+        verb = _run_verb(verbs, name, summary, "signals:approve", writes=True, choice="open")
         verb.set_defaults(approved=approved)
-        _id(verb)
         verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
         payload = '{"approved": true}' if approved else '{"approved": false}'
         text = f'the answer, with every field that its type requires ("approved" is added): {_JSON}'
@@ -300,18 +292,16 @@ def _signal_verbs(verbs: Any) -> None:
         title="actions", metavar="[ACTION]", parser_class=cast("type[Parser]", _verb_parser)
     )
     summary = "remove a person from an approval, invalidating their answer and link"
-    verb = _verb(actions, "revoke", summary, "signals:revoke", writes=True)
-    _id(verb)
+    verb = _run_verb(actions, "revoke", summary, "signals:revoke", writes=True, choice="open", is_alone=False)
     verb.add("NAME", "the approval's name")
     verb.add("PERSON", "the person to remove")
     _note(verb, default=None)
 
-    verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal", writes=True)
-    verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
-    # With --key, the user omits ID, but it is NAME that is declared optional. If ID were optional instead,
-    # argparse would mistake an id that is followed by an option for the signal's name.
-    verb.add("NAME", "the signal's name").required = False
-    verb.add("--key KEY", "identify the execution by the idempotency key it was submitted with")
+    summary = "send a signal to an execution"
+    verb = _run_verb(
+        verbs, "signal", summary, "signals:send_signal", writes=True, choice="open", is_alone=False
+    )
+    verb.add("NAME", "the signal's name")
     verb.add("--payload JSON", f"the signal's payload: {_JSON}")
     text = "deliver only to this waitpoint; by default the signal goes to a current or future wait for NAME"
     verb.add("--waitpoint ID", text, values.uuid)
@@ -320,13 +310,11 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
 
     summary = "print an open waitpoint's token, which lets its holder send a signal"
-    verb = _verb(verbs, "token", summary, "signals:token", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "token", summary, "signals:token", writes=False, choice="open", is_alone=False)
     verb.add("[WAITPOINT]", "the waitpoint's id; optional if only one waitpoint is open", values.uuid)
 
     summary = "print a single-use link for answering a waitpoint in a browser"
-    verb = _verb(verbs, "link", summary, "signals:link", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "link", summary, "signals:link", writes=False, choice="open", is_alone=False)
     verb.add("NAME", "name of the signal that the link sends")
     verb.add("--question TEXT", "question to show on the link's page", str, default="")
     text = "an answer to offer, and the payload that it sends; repeatable"
@@ -676,6 +664,23 @@ def _verb(
     return parser
 
 
+def _run_verb(
+    verbs: Any,
+    name: str,
+    summary: str,
+    implementation: str,
+    *,
+    writes: bool,
+    choice: KeyChoice,
+    is_alone: bool = True,
+) -> Parser:
+    """Declare a subcommand that is about one run; see ``RunParser.add_run``."""
+    parser = _verb(verbs, name, summary, implementation, writes=writes, parser_class=RunParser)
+    assert isinstance(parser, RunParser)
+    parser.add_run(choice, is_alone=is_alone)
+    return parser
+
+
 def _verb_with_actions(verbs: Any, name: str, summary: str, implementation: str) -> ActionParser:
     """Declare a subcommand whose actions each declare whether they write."""
     parser = _verb(verbs, name, summary, implementation, writes=False, parser_class=ActionParser)
@@ -694,15 +699,6 @@ def _verb_parser(parser_class: type[Parser], **options: Any) -> Parser:
 
 def _either(choices: Sequence[str]) -> str:
     return f"{', '.join(choices[:-1])} or {choices[-1]}"
-
-
-def _id(verb: Parser) -> None:
-    verb.add(
-        "ID",
-        "the execution's full id, as `list` and `show --key KEY` print it",
-        values.execution_id,
-        dest="execution_id",
-    )
 
 
 def _submission_options(verb: Parser, subject: Subject) -> list[str]:
@@ -785,7 +781,12 @@ def _correction(verb: Parser) -> None:
 
 
 def _ids_or_filter(verb: Parser, *, failure_formerly: str = "") -> None:
-    verb.add("[ID...]", "execution ids; omit them to use a filter", values.execution_id, dest="execution_ids")
+    verb.add(
+        "[ID...]",
+        "execution ids; omit them to use --key or another filter",
+        values.execution_id,
+        dest="execution_ids",
+    )
     _filter_options(verb, failure_formerly=failure_formerly)
     verb.add("--yes", "act on all matching executions without asking for confirmation")
 
@@ -795,6 +796,7 @@ def _event_options(verb: Parser) -> None:
     verb.add("--follow", "print new events until interrupted; starts now unless --cursor is given")
     verb.add("--cursor CURSOR", "start after the event with this cursor")
     verb.add("--execution ID", "only events of this execution", values.execution_id)
+    verb.add_key("newest", "execution", "only events of the run with this idempotency key")
     verb.add("--everywhere", "print events of all namespaces, not only the current namespace")
 
 

@@ -18,7 +18,7 @@ from flowfabric.stores.urls import is_server, require_store, store_for
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
@@ -100,7 +100,7 @@ async def read_with_time(arguments: Namespace, command: Command[T]) -> tuple[T, 
         return await engine.execute(command), await engine.now()
 
 
-async def pages(engine: AnyEngine, command: Command[T], field: str = "cursor") -> AsyncIterator[T]:
+async def pages(engine: AnyEngine, command: Command[T], field: str = "cursor") -> AsyncGenerator[T]:
     """Yield every page of a paginated query.
 
     ``field`` names the command's cursor field. Each page's ``next_<field>`` attribute is the cursor for the

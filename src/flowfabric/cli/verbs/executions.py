@@ -22,6 +22,7 @@ from flowfabric.cli.output import (
     print_result,
     printable,
 )
+from flowfabric.cli.run_keys import run_with_key
 from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.lists import filter_of, shown_filter
@@ -105,19 +106,24 @@ def operate(arguments: Namespace) -> int:
     fields = {name: getattr(arguments, name) for name in names if name in arguments}
     if arguments.verb == BulkAct.REPLAY:
         _require_input(arguments)
-    if getattr(arguments, "no_rollback", False):
+    no_rollback, has_input = (
+        getattr(arguments, "no_rollback", False),
+        getattr(arguments, "input", None) is not None,
+    )
+    is_key_alone = arguments.key and not ids and selection == ExecutionFilter(idempotency_key=arguments.key)
+    if is_key_alone and (no_rollback or has_input):
+        ids = arguments.execution_ids = [run(run_with_key(arguments, "only" if has_input else "open"))]
+        selection = ExecutionFilter()
+    if no_rollback:
         if not ids:
             raise UsageError(
-                "--no-rollback takes ids, not a filter, "
+                "--no-rollback takes ids or --key, not another filter, "
                 "because you will have to undo each execution's effects by hand."
             )
         fields["rollback"] = False
-    if getattr(arguments, "input", None) is not None:
+    if has_input:
         if len(ids) != 1:
-            raise UsageError(
-                "--input takes exactly one id, because each execution has its own input. "
-                "`show --key KEY` prints the id for a key."
-            )
+            raise UsageError("--input takes exactly one id or --key, because each run has its own input.")
         fields |= run(_correction(arguments, ids[0]))
     if bool(ids) == (selection != ExecutionFilter()):
         raise UsageError(

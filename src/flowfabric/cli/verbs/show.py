@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import asdict
 
 from flowfabric import errors
-from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import (
     field_lines,
     print_result,
@@ -122,12 +121,9 @@ async def explain(arguments: Namespace) -> int:
 
 async def show(arguments: Namespace) -> int:
     """Run ``flowfabric show``."""
-    if (arguments.execution_id is None) == (arguments.key is None):
-        raise UsageError("show takes either an id or --key, but not both.")
     is_complete = arguments.all or arguments.json
     async with open_engine(arguments) as engine:
-        execution_id = arguments.execution_id or await _newest_with_key(engine, arguments.key)
-        report, now = await _read(engine, execution_id, is_complete=is_complete), await engine.now()
+        report, now = await _read(engine, arguments.execution_id, is_complete=is_complete), await engine.now()
         if not is_complete:
             note = "for all attempts, the whole journal and the latest events, add --all"
             return print_result(arguments, None, *await _summary(engine, report, now), note=note)
@@ -145,13 +141,6 @@ async def show(arguments: Namespace) -> int:
     if report.run.result is not None:
         lines += ["", "result", shown_payload(report.run.result, RESULT_CHARS)]
     return print_result(arguments, document, *lines)
-
-
-async def _newest_with_key(engine: AnyEngine, key: str) -> str:
-    search = ListExecutionSummariesArgs(filter=ExecutionFilter(idempotency_key=key), limit=1)
-    if not (found := (await engine.execute(search)).executions):
-        raise errors.ExecutionNotFound(idempotency_key=key)
-    return found[0].execution_id
 
 
 async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:

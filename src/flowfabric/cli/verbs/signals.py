@@ -8,7 +8,6 @@ wrong.
 from __future__ import annotations
 
 import json
-from argparse import ArgumentTypeError
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.cli import values
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import print_each, print_note, print_result, printable, table
 from flowfabric.cli.session import execute, open_engine, run, user_name
@@ -27,7 +25,6 @@ from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs
-from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.signals import (
     DeliverApprovalSignalArgs,
     DeliverSignalArgs,
@@ -104,23 +101,15 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
 
 async def send_signal(arguments: Namespace) -> int:
     """Run ``flowfabric signal``."""
-    if (arguments.key is None) == (arguments.name is None):
-        raise UsageError(
-            "specify one execution and a signal name. Usage: signal ID NAME, or signal --key KEY NAME."
-        )
     if arguments.token is not None and arguments.waitpoint is None:
         raise UsageError(
             "--token needs --waitpoint, because a token does not identify its waitpoint. Add --waitpoint ID."
         )
     payload = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
-    try:
-        execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
-    except ArgumentTypeError as error:
-        raise UsageError(f"{error}. If this is an idempotency key, pass it with --key.") from error
     fields: dict[str, Any] = {
         "signal_id": new_signal_id(),
-        # With --key, the signal's name is the first positional argument, which is parsed as execution_id.
-        "signal_name": arguments.name or arguments.execution_id,
+        "execution_id": arguments.execution_id,
+        "signal_name": arguments.name,
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
         "source_identity": arguments.identity or user_name(),
@@ -129,14 +118,11 @@ async def send_signal(arguments: Namespace) -> int:
         "idempotency_key": arguments.idempotency_key,
     }
     async with open_engine(arguments) as engine:
-        fields["execution_id"] = execution_id or await engine.execute(
-            FindRunArgs(namespace=arguments.namespace, idempotency_key=arguments.key)
-        )
         if arguments.waitpoint is None:
             outcome = await engine.execute(SendSignalArgs(**fields))
         else:
             if arguments.token is None:
-                waitpoint_token = await read_token(engine, fields["execution_id"], arguments.waitpoint)
+                waitpoint_token = await read_token(engine, arguments.execution_id, arguments.waitpoint)
             else:
                 waitpoint_token = WaitpointToken(arguments.token)
             outcome = await engine.execute(
