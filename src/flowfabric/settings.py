@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.contracts.durations import GROUPED_NUMBER, parse_duration_ms
 from flowfabric.errors import InvalidInput
 from flowfabric.util import constants
 from flowfabric.util.spelling import similar_names
@@ -122,10 +122,10 @@ def size_bytes(text: str) -> int:
     size = 0
     if match is not None and match[1]:
         size = int(match[1])
-    elif match is not None:
+    elif match is not None and not GROUPED_NUMBER.fullmatch(match[2]):
         size = int(float(match[2]) * (1_000 if match[4] == "b" else 1_024) ** " kmgt".index(match[3]))
     if not size:
-        raise ValueError("a size above 0, such as 512MiB or 2GB")
+        raise ValueError("a size above 0, such as 512MiB or 2GB, without thousands separators")
     return size
 
 

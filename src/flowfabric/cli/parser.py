@@ -220,7 +220,10 @@ def _reading_verbs(verbs: Any) -> None:
     verb = _run_verb(verbs, "tail", summary, "events:tail", writes=False, choice="newest")
     either = verb.add_mutually_exclusive_group()
     either.add_argument(
-        "--attempt", type=int, metavar="N", help="only the frames of this attempt; the first attempt is 0"
+        "--attempt",
+        type=values.whole,
+        metavar="N",
+        help="only the frames of this attempt; the first attempt is 0",
     )
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
@@ -704,7 +707,7 @@ def _either(choices: Sequence[str]) -> str:
 def _submission_options(verb: Parser, subject: Subject) -> list[str]:
     """Add the flags of a submission's options, and return them; ``verbs.submissions`` reads them."""
     converters: dict[Form, Any] = {
-        "number": int,
+        "number": values.whole,
         "duration": values.duration_ms,
         "tags": values.tag,
         "amounts": values.amount,

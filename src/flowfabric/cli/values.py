@@ -91,7 +91,7 @@ def choice(text: str) -> tuple[str, Any]:
     >>> choice('Yes={"approved": true}')
     ('Yes', {'approved': True})
     """
-    import msgspec
+    from flowfabric.util.json_text import parse_exact
 
     label, equals, value = text.partition("=")
     if not equals:
@@ -99,7 +99,7 @@ def choice(text: str) -> tuple[str, Any]:
     data = value.encode("utf-8", "surrogateescape")
     if (fault := _json_error(data)) is not None:
         raise ArgumentTypeError(f"the value of {label!r} {fault[1]}")
-    return label, msgspec.json.decode(data)
+    return label, parse_exact(data)
 
 
 def names(text: str) -> tuple[str, ...]:
@@ -115,9 +115,10 @@ def names(text: str) -> tuple[str, ...]:
 
 
 def whole(text: str, least: int = 0) -> int:
-    """Parse an integer that is at least ``least``."""
+    """Parse an integer that is at least ``least``. Separators are refused, because ``1.000`` may be 1."""
     if not (text.isascii() and text.isdigit() and int(text) >= least):
-        raise ArgumentTypeError(f"{text!r} is not a whole number of at least {least}")
+        advice = "; write only digits, as in 1000" if re.search(r"\d\D+\d|\d[kKM]$", text) else ""
+        raise ArgumentTypeError(f"{text!r} is not a whole number of at least {least}{advice}")
     return int(text)
 
 
@@ -144,10 +145,10 @@ def amount(text: str) -> tuple[str, int]:
     >>> amount("tokens=1200")
     ('tokens', 1200)
     """
-    name, _, number = text.partition("=")
-    if not (name and number.isascii() and number.isdigit()):
+    name, equals, number = text.partition("=")
+    if not (name and equals):
         raise ArgumentTypeError(f"{text!r} is not an amount; use the form name=number, such as tokens=1200")
-    return name, int(number)
+    return name, whole(number)
 
 
 def execution_id(text: str) -> str:
@@ -272,12 +273,12 @@ def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
 
 
 def decoded_json(data: bytes | None, encoding: str | None) -> Any:
-    """Decode a JSON payload. Return None if the payload is absent or is not JSON."""
-    import msgspec
+    """Decode a JSON payload for printing, with all its digits. Return None if it is absent or is not JSON."""
+    from flowfabric.util.json_text import parse_exact
 
     if data is None or encoding == "bytes":
         return None
     try:
-        return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return parse_exact(data)
+    except (ValueError, RecursionError):
         return None

@@ -29,6 +29,7 @@ from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.durations import parse_time
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
 from flowfabric.errors import ScheduleNotFound
+from flowfabric.util.json_text import parse_exact
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -107,7 +108,7 @@ async def _create(arguments: Namespace) -> None:
     if arguments.first is None:
         raise UsageError("missing argument. Usage: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
-    value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
+    value = parse_exact(json_payload(arguments.second or "null", "the input"))
     options = flag_options(arguments, "schedule")
     async with open_engine(arguments, create=True) as engine:
         creation = await schedule_creation(

@@ -36,6 +36,7 @@ from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWait
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server
+from flowfabric.util.json_text import parse_exact
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -58,7 +59,7 @@ EFFECTS: Final = {
 def approve(arguments: Namespace) -> int:
     """Run ``flowfabric approve`` or ``refuse``."""
     payload = json_payload(arguments.payload, "the payload")
-    fields = msgspec.json.decode(payload)
+    fields = parse_exact(payload)
     if isinstance(fields, dict):
         fields = {"approved": arguments.approved, **fields}
         if fields["approved"] and not arguments.approved:
