@@ -75,7 +75,6 @@ def test_a_file_is_taken_with_a_byte_order_mark_or_in_utf_16(tmp_path: Path) -> 
     for encoding in ("utf-8-sig", "utf-16"):
         file.write_text('{"article": "café"}', encoding=encoding)
         assert values.json_payload(f"@{file}", "it") == '{"article": "café"}'.encode()
-        assert values.json_lines(str(file)) == ['{"article": "café"}'.encode()]
 
 
 def test_an_invalid_payload_is_reported_with_file_and_line(tmp_path: Path) -> None:
@@ -83,10 +82,3 @@ def test_an_invalid_payload_is_reported_with_file_and_line(tmp_path: Path) -> No
     file.write_text('{"a": 1,\n "b": }')
     with pytest.raises(UsageError, match=r"the input \(.*input\.json, line 2\) is not JSON"):
         values.json_payload(f"@{file}", "the input")
-
-
-def test_the_line_that_is_not_json_is_named(tmp_path: Path) -> None:
-    file = tmp_path / "many.jsonl"
-    file.write_bytes(b"1\n\n{\n")
-    with pytest.raises(UsageError, match="line 3"):
-        values.json_lines(str(file))

@@ -61,8 +61,10 @@ def print_page(arguments: Namespace, page: Any, lines: list[str], cursor: object
     return print_result(arguments, page, *lines, note=note)
 
 
-def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -> int:
+def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "", **members: object) -> int:
     """Print the error of one command in a batch, and return the exit code.
+
+    The item that was refused is named by ``subject`` in the message, and by ``members`` in the JSON.
 
     Raises:
         StoreError: ``refusal`` is a store error, which aborts the whole subcommand.
@@ -70,7 +72,7 @@ def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -
     if isinstance(refusal, StoreError):
         raise refusal
     if arguments.json:
-        print_json(failure_to_wire(refusal))
+        print_json(failure_to_wire(refusal) | members)
     print_failure(refusal, subject=subject)
     return REFUSED
 

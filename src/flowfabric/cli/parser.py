@@ -163,7 +163,11 @@ def _running_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
     verb.add("KIND", _KIND)
     verb.add("[INPUT]", f"the execution's input: {_JSON}", shown="null")
-    verb.add("--many FILE", "submit one execution per line of JSON in FILE (- for stdin)")
+    verb.add(
+        "--many FILE",
+        "submit one run per line of JSON in FILE (- for stdin); a line that is not JSON stops the file, "
+        "and any other refused line is named while the rest are submitted",
+    )
     _submission_options(verb, "run")
     verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")
     verb.add("--timeout TIME", "maximum time to wait with --wait", values.duration_ms)

@@ -97,7 +97,7 @@ def choice(text: str) -> tuple[str, Any]:
     if not equals:
         raise ArgumentTypeError(f"{text!r} is not a choice; use the form LABEL=JSON, such as Yes=true")
     data = value.encode("utf-8", "surrogateescape")
-    if (fault := _json_error(data)) is not None:
+    if (fault := json_error(data)) is not None:
         raise ArgumentTypeError(f"the value of {label!r} {fault[1]}")
     return label, parse_exact(data)
 
@@ -190,19 +190,16 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
         UsageError: the file is unreadable, the JSON is invalid, or an object has a duplicate key.
     """
     from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
-    from flowfabric.errors import InvalidInput
 
     limit = bytes_max or PAYLOAD_BYTES_MAX
     if text == "-" or text.startswith("@"):
         path = text.removeprefix("@")
-        data, source = _file_bytes(path, limit), _source_of(path)
+        data, source = _file_bytes(path, limit), source_of(path)
     else:
         data, source = text.encode("utf-8", "surrogateescape"), ""
     if len(data) > limit:
-        rule = f"at most {limit} bytes"
-        message = f"{label} is too large: {rule}. Store the data elsewhere, and send a reference to it."
-        raise InvalidInput(message, field=label, rule=rule)
-    if (fault := _json_error(data)) is not None:
+        raise too_large(label, limit)
+    if (fault := json_error(data)) is not None:
         line, problem = fault
         location = source and (f" ({source}, line {line})" if line else f" ({source})")
         advice = (
@@ -212,24 +209,16 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
     return data
 
 
-def json_lines(path: str) -> list[bytes]:
-    """Read JSON Lines from a file or from standard input (``-``), skipping blank lines.
+def too_large(label: str, bytes_max: int) -> Exception:
+    """Build the ``InvalidInput`` error for JSON that exceeds its size limit."""
+    from flowfabric.errors import InvalidInput
 
-    Raises:
-        UsageError: the file is unreadable, or a line is not valid JSON.
-    """
-    from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
-
-    lines = [line.strip() for line in _file_bytes(path).splitlines()]
-    for number, line in enumerate(lines, 1):
-        # Oversized lines are not parsed. Each is rejected when it is submitted, without affecting the other
-        # lines.
-        if 0 < len(line) <= PAYLOAD_BYTES_MAX and (fault := _json_error(line)) is not None:
-            raise UsageError(f"{_source_of(path)}, line {number} {fault[1]}. Nothing was submitted.")
-    return [line for line in lines if line]
+    rule = f"at most {bytes_max} bytes"
+    message = f"{label} is too large: {rule}. Store the data elsewhere, and send a reference to it."
+    return InvalidInput(message, field=label, rule=rule)
 
 
-def _json_error(data: bytes) -> tuple[int, str] | None:
+def json_error(data: bytes) -> tuple[int, str] | None:
     """Return the line number (0 if unknown) and description of a JSON error, or None if ``data`` is valid."""
     import msgspec
 
@@ -246,11 +235,12 @@ def _json_error(data: bytes) -> tuple[int, str] | None:
 _BYTE: Final = re.compile(r"\(byte (\d+)\)")
 
 
-def _source_of(path: str) -> str:
+def source_of(path: str) -> str:
+    """Return the name of a file or of standard input (``-``), for a message."""
     return "standard input" if path == "-" else path
 
 
-def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
+def _file_bytes(path: str, bytes_max: int) -> bytes:
     """Read a file or standard input, and return its text as UTF-8 without a byte-order mark.
 
     If the input is so large that it exceeds ``bytes_max`` in any encoding, only its beginning is read and
@@ -264,10 +254,10 @@ def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
 
     # Read enough bytes for the largest encoding, UTF-32, which has 4 bytes per character and a byte-order
     # mark.
-    size = -1 if bytes_max is None else 4 * (bytes_max + 2)
+    size = 4 * (bytes_max + 2)
     try:
         data = sys.stdin.buffer.read(size) if path == "-" else read_bytes(path, size)
-        return data if len(data) == size else decode_text(data, _source_of(path)).encode()
+        return data if len(data) == size else decode_text(data, source_of(path)).encode()
     except InvalidInput as error:
         raise UsageError(str(error)) from error
 

@@ -8,12 +8,16 @@ fix.
 from __future__ import annotations
 
 import codecs
+import io
 import re
 import tomllib
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from flowfabric.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 TOML_BYTES_MAX: Final = 1_024 * 1_024
 _DEEP_KEY: Final = re.compile(
@@ -21,6 +25,9 @@ _DEEP_KEY: Final = re.compile(
 )
 """A pattern for very long dotted keys, which take the TOML parser quadratic time and memory to parse."""
 _TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
+_HAS_NULS: Final = "has NUL bytes and looks like UTF-16 without a byte-order mark. Save it as UTF-8"
+_CHUNK_BYTES: Final = 256 * 1_024
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -64,16 +71,55 @@ def decode_text(data: bytes, source: str | Path) -> str:
     Raises:
         InvalidInput: the bytes are not valid in that encoding.
     """
-    encoding = next((encoding for mark, encoding in _MARKS if data.startswith(mark)), "utf-8")
+    encoding = _encoding_of(data)
     if encoding.startswith("utf-8") and b"\0" in data:
-        raise wrong_file(
-            source, "has NUL bytes and looks like UTF-16 without a byte-order mark. Save it as UTF-8"
-        )
+        raise wrong_file(source, _HAS_NULS)
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
-        line, name = data.count(b"\n", 0, error.start) + 1, encoding.removesuffix("-sig").upper()
-        raise wrong_file(f"{source}, line {line}", f"is not valid {name}. Save it as UTF-8") from error
+        raise _not_valid(source, data.count(b"\n", 0, error.start) + 1, encoding) from error
+
+
+def read_lines(file: IO[bytes], source: str, chars_max: int) -> Iterator[str | None]:
+    """Yield a file's lines, decoded as by ``decode_text``, without holding more than one in memory.
+
+    A line ends with LF, CR LF or CR. A line of more than ``chars_max`` characters is yielded as None.
+
+    Raises:
+        InvalidInput: the bytes are not valid in the file's encoding.
+    """
+    chunk = file.read(_CHUNK_BYTES)
+    encoding = _encoding_of(chunk)
+    is_utf_8 = encoding.startswith("utf-8")
+    # Invalid bytes become surrogates, so that the error can name their line.
+    decoder = codecs.getincrementaldecoder(encoding)("surrogateescape" if is_utf_8 else "surrogatepass")
+    newlines = io.IncrementalNewlineDecoder(decoder, translate=True)
+    number, rest = 0, ""
+    while True:
+        if is_utf_8 and b"\0" in chunk:
+            raise wrong_file(source, _HAS_NULS)
+        try:
+            *lines, rest = (rest + newlines.decode(chunk, final=not chunk)).split("\n")
+        except UnicodeDecodeError as error:
+            raise _not_valid(source, number + 1, encoding) from error
+        for line in lines if chunk or not rest else [*lines, rest]:
+            number += 1
+            if not line.isascii() and _SURROGATE.search(line):
+                raise _not_valid(source, number, encoding)
+            # Files that were concatenated have a byte-order mark at each seam.
+            yield None if len(line) > chars_max else line.removeprefix("\ufeff")
+        if not chunk:
+            return
+        chunk, rest = file.read(_CHUNK_BYTES), rest[: chars_max + 1]
+
+
+def _encoding_of(data: bytes) -> str:
+    return next((encoding for mark, encoding in _MARKS if data.startswith(mark)), "utf-8")
+
+
+def _not_valid(source: str | Path, line: int, encoding: str) -> InvalidInput:
+    name = encoding.removesuffix("-sig").upper()
+    return wrong_file(f"{source}, line {line}", f"is not valid {name}. Save it as UTF-8")
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric.cli.exits import OK, REFUSED, UsageError
+from flowfabric.cli.json_lines import JsonLines, Line, json_lines
 from flowfabric.cli.options import given_options
 from flowfabric.cli.output import (
     end_progress,
@@ -20,22 +21,22 @@ from flowfabric.cli.output import (
     shown_payload,
 )
 from flowfabric.cli.session import open_engine, run
-from flowfabric.cli.values import decoded_json, json_lines, json_payload
+from flowfabric.cli.values import decoded_json, json_payload, too_large
 from flowfabric.client.options import submit_options
 from flowfabric.client.runs import Run
 from flowfabric.client.submissions import Submissions, SubmitOptions
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.options import Subject, flags_of
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
+from flowfabric.errors import StoreError
 
 if TYPE_CHECKING:
     from argparse import Namespace
 
     from flowfabric.contracts.runs import RunView
     from flowfabric.engine.interface import AnyEngine
-
-BATCH: Final = 500
 
 
 def submit(arguments: Namespace) -> int:
@@ -54,7 +55,8 @@ def submit(arguments: Namespace) -> int:
         raise UsageError(
             "--many reads its inputs from the file. Do not combine it with INPUT or --idempotency-key."
         )
-    return run(_submit_many(arguments, json_lines(arguments.many), options))
+    with json_lines(arguments.many) as lines:
+        return run(_submit_many(arguments, lines, options))
 
 
 async def _submit_one(arguments: Namespace, options: SubmitOptions) -> int:
@@ -71,28 +73,50 @@ async def _submit_one(arguments: Namespace, options: SubmitOptions) -> int:
     return print_result(arguments, outcome, outcome.execution_id)
 
 
-async def _submit_many(arguments: Namespace, payloads: list[bytes], options: SubmitOptions) -> int:
-    """Submit the payloads in batches. A rejected line is reported and does not stop the other lines."""
-    codes: list[int] = []
-    if not payloads:
+async def _submit_many(arguments: Namespace, lines: JsonLines, options: SubmitOptions) -> int:
+    """Submit the lines in batches. A refused line is named, and does not stop the other lines."""
+    if not lines.total:
         print_note("there is nothing to submit: all lines are blank")
+    submitted, refused, awaited = 0, 0, list[str]()
     async with open_engine(arguments, create=True) as engine:
-        submitted: list[str] = []
-        for start in range(0, len(payloads), BATCH):
-            commands = await _creations(engine, arguments, payloads[start : start + BATCH], options)
-            for outcome in await engine.execute_many(commands):
-                if isinstance(outcome, Exception):
-                    codes.append(print_refusal(arguments, outcome))
-                    continue
-                submitted.append(outcome.execution_id)
-                # With --wait, skip the ids, because each execution's final result is printed later.
-                if not arguments.wait:
-                    print_result(arguments, outcome, outcome.execution_id)
-            print_progress(f"submitted {len(submitted)} of {len(payloads)}")
+        for batch in lines.batches():
+            try:
+                outcomes = await _submit_batch(engine, arguments, batch, options)
+                for line, outcome in zip(batch, outcomes, strict=True):
+                    if isinstance(outcome, Exception):
+                        subject = f"{lines.source}, line {line.number}"
+                        print_refusal(arguments, outcome, subject, line=line.number)
+                        refused += 1
+                        continue
+                    submitted += 1
+                    # With --wait, skip the ids, because each execution's final result is printed later.
+                    if arguments.wait:
+                        awaited.append(outcome.execution_id)
+                    else:
+                        print_result(arguments, outcome, outcome.execution_id)
+            except (StoreError, BrokenPipeError, asyncio.CancelledError):
+                end_progress()
+                first, last = batch[0].number, batch[-1].number
+                print_note(
+                    f"stopped: lines {first} to {last} may have been submitted, and later lines were not"
+                )
+                raise
+            print_progress(f"submitted {submitted} of {lines.total}")
         end_progress()
-        if arguments.wait:
-            codes.append(await _wait(engine, arguments, *submitted))
-    return max(codes, default=OK)
+        if refused:
+            print_note(f"submitted {submitted} of {lines.total} lines; submit only the refused ones again")
+        return max(REFUSED if refused else OK, await _wait(engine, arguments, *awaited))
+
+
+async def _submit_batch(
+    engine: AnyEngine, arguments: Namespace, batch: list[Line], options: SubmitOptions
+) -> list[Any]:
+    """Return each line's outcome or error."""
+    payloads = [line.data for line in batch if line.data is not None]
+    outcomes = iter(await engine.execute_many(await _creations(engine, arguments, payloads, options)))
+    return [
+        too_large("the input", PAYLOAD_BYTES_MAX) if line.data is None else next(outcomes) for line in batch
+    ]
 
 
 def flag_options(arguments: Namespace, subject: Subject) -> SubmitOptions:

@@ -1,0 +1,110 @@
+"""``submit --many`` reads files as people save them, in bounded memory, and names each refused line."""
+
+import io
+import json
+import sys
+import tracemalloc
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from flowfabric import errors
+from flowfabric.cli import json_lines as module
+from flowfabric.cli.exits import UsageError
+from flowfabric.cli.json_lines import json_lines
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
+from flowfabric.engine.engine import Engine
+from flowfabric.sync import FlowFabric
+from flowfabric.testing import simulate
+
+MIB = 1024 * 1024
+
+
+def read(path):
+    with json_lines(str(path)) as lines:
+        return [tuple(line) for batch in lines.batches() for line in batch]
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+def test_every_encoding_and_line_ending_is_read_across_chunks(tmp_path, monkeypatch, encoding, newline):
+    monkeypatch.setattr("flowfabric.util.textfiles._CHUNK_BYTES", 5)
+    text = newline.join(['"café 🦊\u2028"', " ", "\ufeff[1, 2] ", "3"])
+    (tmp_path / "many").write_bytes(text.encode(encoding))
+    assert read(tmp_path / "many") == [(1, '"café 🦊\u2028"'.encode()), (3, b"[1, 2]"), (4, b"3")]
+
+
+@pytest.mark.parametrize(
+    ("data", "problem"),
+    [
+        (b"1\n\n{\n", "line 3 is not JSON"),
+        ('1\n"café"\n'.encode("cp1252"), "line 2 is not valid UTF-8"),
+        ("1\n22".encode("utf-16")[:-1], "line 2 is not valid UTF-16"),
+        ("1\n".encode("utf-16-le"), "without a byte-order mark"),
+    ],
+)
+def test_a_damaged_file_is_refused_with_its_line(tmp_path, data, problem):
+    (tmp_path / "many").write_bytes(data)
+    with pytest.raises(UsageError, match=problem):
+        read(tmp_path / "many")
+
+
+def test_an_absent_file_is_named(tmp_path):
+    with pytest.raises(UsageError, match="absent cannot be read"):
+        read(f"{tmp_path}/./absent")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "chunk", [b"7" * MIB, b'"%b"\n' % (b"x" * (MIB // 4))], ids=["one line", "many lines"]
+)
+def test_memory_does_not_grow_with_the_file(monkeypatch, chunk):
+    chunks = iter([chunk] * (40 * MIB // len(chunk)))
+    monkeypatch.setattr(
+        sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(read=lambda _: next(chunks, b"")))
+    )
+    tracemalloc.start()
+    try:
+        with json_lines("-") as lines:
+            assert sum(map(len, lines.batches())) == lines.total > 0
+        assert tracemalloc.get_traced_memory()[1] < 16 * MIB
+    finally:
+        tracemalloc.stop()
+
+
+def test_each_refused_line_is_named_and_the_others_are_submitted(shell, monkeypatch):
+    monkeypatch.setattr(module, "BATCH_LINES", 2)
+    ff = FlowFabric()
+
+    @ff.handler
+    def restock(quantity: int) -> None: ...
+
+    Path("items.jsonl").write_text(f'1\n\n"many"\n"{"x" * PAYLOAD_BYTES_MAX}"\n"{"é" * 600_000}"\n6\n')
+    with simulate(ff, url=shell.url) as sim:
+        sim.settle()
+        code, printed = shell.run("submit", "restock", "--many", "items.jsonl", "--json", url=sim.url)
+    assert (code, [json.loads(line).get("line") for line in printed.splitlines()]) == (
+        1,
+        [None, 3, 4, 5, None],
+    )
+    *refusals, summary = shell.err.splitlines()
+    assert [line.split(": ")[1] for line in refusals] == [
+        f"items.jsonl, line {number}" for number in (3, 4, 5)
+    ]
+    assert summary.startswith("submitted 2 of 5 lines")
+
+
+def test_a_failing_store_says_which_lines_are_in_doubt(shell, monkeypatch):
+    execute_many, batches = Engine.execute_many, []
+
+    async def fail_second(engine, commands):
+        batches.append(commands)
+        return [errors.StoreUnreachable()] * 2 if len(batches) > 1 else await execute_many(engine, commands)
+
+    monkeypatch.setattr(module, "BATCH_LINES", 2)
+    monkeypatch.setattr(Engine, "execute_many", fail_second)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"1\n2\n3\n4\n5\n")))
+    code, printed = shell.run("submit", "restock", "--many", "-")
+    assert (code, len(printed.split())) == (3, 2)
+    assert "lines 3 to 4 may have been submitted, and later lines were not" in shell.err
