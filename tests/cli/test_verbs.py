@@ -169,7 +169,7 @@ def test_cancel_answers_for_each_id(shell: Shell) -> None:
     execution_id = shell.submit("greet", 1)
     code, printed = shell.run("cancel", execution_id, NOBODY, "--reason", "no longer needed")
     assert code == 1
-    assert printed == f"cancelled {execution_id}, which was runnable\n"
+    assert printed == f"cancelled {execution_id}, which was waiting\n"
     assert shell.err.startswith(f"error: {NOBODY}: ")
     assert shell.json("show", execution_id)["run"]["cancellation_reason"] == "no longer needed"
 

@@ -79,7 +79,9 @@ def run_guarded(run_verb: Callable[[], int]) -> int:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - top-level handler, which reports every error as a message
         if os.environ.get("FF_DEBUG"):
-            sys.__excepthook__(type(error), error, error.__traceback__)
+            from flowfabric.observability.logs import EscapedTracebacks
+
+            print(EscapedTracebacks().formatException(sys.exc_info()), file=sys.stderr)
         print_failure(error)
         return _codes_of(error)[1]
     return code
@@ -87,12 +89,16 @@ def run_guarded(run_verb: Callable[[], int]) -> int:
 
 def print_failure(error: Exception, *, subject: str = "") -> None:
     """Print an error as one line on standard error, prefixed with ``subject`` if given."""
+    from flowfabric.cli.words import plain_details
+    from flowfabric.errors import FlowFabricError
     from flowfabric.util.escapes import escape_line
 
     prefix = f"{subject}: " if subject else ""
     code, text = _codes_of(error)[0], str(error)
     if code == "internal_error":
         text = f"unexpected {type(error).__name__}: {text}. Set FF_DEBUG=1 to see where it comes from."
+    elif isinstance(error, FlowFabricError) and text.startswith(f"{error.default_message} ("):
+        text = f"{error.default_message} ({plain_details(error.details)})".removesuffix(" ()")
     print(escape_line(f"error: {prefix}{' '.join(text.split())} [{code}]"), file=sys.stderr)
 
 

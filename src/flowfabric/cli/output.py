@@ -1,7 +1,8 @@
 """Command output: JSON for programs, aligned text for people.
 
 Control characters in stored data are escaped, so that a payload cannot move the cursor or change the
-colours of the user's terminal.
+colours of the user's terminal. Line feeds are escaped too: each line of output is a separate argument, so
+stored text cannot start a line of its own.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
-from flowfabric.util.escapes import escape_json, escape_lines
+from flowfabric.util.escapes import escape_json, escape_line
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -49,7 +50,7 @@ def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note:
             print_json(outcome)
         return OK
     if lines:
-        print(*map(escape_lines, lines), sep="\n", flush=True)
+        print(*map(escape_line, lines), sep="\n", flush=True)
     if note:
         print_note(note)
     return OK
@@ -119,9 +120,18 @@ def field_lines(fields: Iterable[tuple[str, object]]) -> list[str]:
     return [f"{name.ljust(size)}{GAP}{value}".rstrip() for name, value in pairs]
 
 
-def print_note(text: str) -> None:
+def marked_lines(text: str) -> list[str]:
+    r"""Return the lines of a stored text, each marked so that it cannot pose as other output.
+
+    >>> marked_lines("a\nb")
+    ['  | a', '  | b']
+    """
+    return [f"  | {printable(line)}" for line in text.split("\n")]
+
+
+def print_note(*lines: str) -> None:
     """Print a remark on standard error, where it does not mix with the result."""
-    print(escape_lines(text), file=sys.stderr, flush=True)
+    print(*map(escape_line, lines), sep="\n", file=sys.stderr, flush=True)
 
 
 def print_progress(text: str) -> None:

@@ -26,6 +26,7 @@ from flowfabric.contracts.states import (
     StateVector,
     TerminalOutcome,
 )
+from flowfabric.core.instants import shown_time
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
 if TYPE_CHECKING:
@@ -129,6 +130,9 @@ def blocking_detail(execution: Execution) -> str:
     """Return a human-readable description of why the execution is blocked, or ``""`` if it is not."""
     if execution.phase is LifecyclePhase.RUNNABLE:
         blocker = first_blocker(execution)
+        if blocker is not None and blocker.kind is BlockerKind.TIME and blocker.until_ms is not None:
+            # The stored detail has the time in milliseconds.
+            return f"delayed until {shown_time(blocker.until_ms)}"
         return "" if blocker is None else with_reason_code(blocker.detail, blocker.code)
     lease = execution.lease
     if lease is not None and lease.state is LeaseState.EXPIRED:

@@ -66,9 +66,9 @@ def init(arguments: Namespace) -> int:
             file.write(STARTER_APP)
     except OSError as error:
         raise UsageError(f"{path} was not written: {error.strerror}. Choose a different path.") from error
-    text = f"Wrote {path}. Start it, and submit work from a second terminal:\n\n"
-    text += f"  flowfabric dev {path}\n  flowfabric submit greet '\"Ada\"'"
-    return print_result(arguments, {"file": str(path)}, text)
+    text = f"Wrote {path}. Start it, and submit work from a second terminal:"
+    commands = f"  flowfabric dev {path}", "  flowfabric submit greet '\"Ada\"'"
+    return print_result(arguments, {"file": str(path)}, text, "", *commands)
 
 
 def dev(arguments: Namespace) -> int:

@@ -26,6 +26,7 @@ from flowfabric.cli.run_keys import run_with_key
 from flowfabric.cli.session import execute, open_engine, pages, run
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.lists import filter_of, shown_filter
+from flowfabric.cli.words import plain
 from flowfabric.client.bulk import complete_bulk
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
@@ -298,13 +299,13 @@ async def _complete(arguments: Namespace, request: StartBulkArgs, count: int) ->
 def _result_line(execution_id: str, result: Any) -> str:
     match result:
         case ExecutionCancelled(public_state=PublicState.CANCELLED, cancelled_from=before):
-            return f"cancelled {execution_id}" + (f", which was {before}" if before else "")
+            return f"cancelled {execution_id}" + (f", which was {plain(before)}" if before else "")
         case ExecutionCancelled():
             return f"{execution_id} is rolling back, and will end when the rollback is complete"
         case ExecutionsDeleted(executions=count):
             return f"deleted {execution_id}" + (f" and {counted(count - 1)} below it" if count > 1 else "")
         case ExecutionPaused():
-            return f"paused {execution_id}, which is {result.public_state}"
+            return f"paused {execution_id}, which is {plain(result.public_state)}"
         case ExecutionUnpaused():
-            return f"unpaused {execution_id}, which is {result.public_state}"
-    return f"replayed {execution_id}, which is {result.public_state} now"
+            return f"unpaused {execution_id}, which is {plain(result.public_state)}"
+    return f"replayed {execution_id}, which is {plain(result.public_state)} now"

@@ -19,6 +19,7 @@ from flowfabric.cli.output import (
 from flowfabric.cli.session import execute, open_engine, read_with_time, run
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.executions import delete_flow
+from flowfabric.cli.words import plain
 from flowfabric.client.flow_documents import read_flow
 from flowfabric.client.flows import FAILURES_SHOWN, FlowRun
 from flowfabric.client.submissions import Submissions
@@ -88,7 +89,7 @@ async def _list(arguments: Namespace) -> int:
     rows = []
     for flow in page.flows:
         ended, created = f"{flow.ended_count}/{flow.node_count}", shown_age(flow.created_at, now)
-        rows.append([flow.flow_id, flow.public_flow_state, flow.flow_kind, ended, created])
+        rows.append([flow.flow_id, plain(flow.public_flow_state), flow.flow_kind, ended, created])
     lines = table(["FLOW", "STATE", "KIND", "ENDED", "CREATED"], rows, flexible=2)
     return print_page(arguments, page, lines, page.next_cursor)
 
@@ -110,7 +111,7 @@ async def _show(arguments: Namespace) -> int:
     fields = [
         ("flow", view.flow_id),
         ("kind", view.flow_kind),
-        ("state", view.public_flow_state),
+        ("state", plain(view.public_flow_state)),
         ("members", f"{view.node_count}, {view.edge_count} edges"),
         ("ended", ", ".join(f"{count} {word}" for word, count in sorted(view.outcomes.items()))),
         ("created", shown_time(view.created_at)),
@@ -145,7 +146,7 @@ def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[
         names = " ".join(numbers[upstream] for upstream in upstream_ids if upstream in numbers)
         after = "" if member.join is None else f"{names}: {shown_join(member.join)}"
         label = "  " * depth + _label(member)
-        rows.append([label, member.execution_kind, member.public_state, member.execution_id, after])
+        rows.append([label, member.execution_kind, plain(member.public_state), member.execution_id, after])
     return table_lines(["MEMBER", "KIND", "STATE", "EXECUTION", "AFTER"], rows, flexible=4, width=None)
 
 
@@ -165,7 +166,7 @@ async def _members(arguments: Namespace) -> int:
             member.position,
             member.execution_id,
             member.name or "-",
-            member.public_state,
+            plain(member.public_state),
             member.execution_kind,
             shown_join(member.join),
         ]
@@ -193,7 +194,7 @@ def shown_join(join: EdgeGroupSnapshot | None) -> str:
             needs = f"{k} of {join.total_deps}"
         case _:
             needs = f"all of {join.total_deps}"
-    return f"{needs} ({join.satisfied_count} succeeded, {join.group_state})"
+    return f"{needs} ({join.satisfied_count} succeeded, {plain(join.group_state)})"
 
 
 async def _cancel(arguments: Namespace) -> int:

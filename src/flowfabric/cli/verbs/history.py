@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from flowfabric.cli.exits import OK
-from flowfabric.cli.output import print_note, print_page, print_result, printable, shown_payload, table
+from flowfabric.cli.output import (
+    marked_lines,
+    print_note,
+    print_page,
+    print_result,
+    printable,
+    shown_payload,
+    table,
+)
 from flowfabric.cli.session import execute, open_engine, pages
 from flowfabric.client.documents import step_list
 from flowfabric.contracts.logs import LogRecord, ReadLogsArgs
@@ -70,7 +78,7 @@ async def print_logs(arguments: Namespace) -> int:
 
 def _lines_of(record: LogRecord) -> list[str]:
     """Format a record. Its further lines are marked, so that a message cannot pose as another record."""
-    first, *rest = record.message.split("\n")
+    first, has_more, rest = record.message.partition("\n")
     where = f"attempt {record.attempt}" + ("" if record.step is None else f", step {record.step}")
     head = f"{shown_time(record.at)} {record.level} {record.logger} [{where}] {first}"
-    return [printable(head), *(f"  | {printable(line)}" for line in rest)]
+    return [printable(head), *(marked_lines(rest) if has_more else ())]

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
+from flowfabric.cli.words import plain
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
 from flowfabric.contracts.states import state_word
@@ -40,7 +41,7 @@ async def list_executions(arguments: Namespace) -> int:
     cells = [
         [
             entry.execution_id,
-            entry.public_state,
+            plain(entry.public_state),
             entry.execution_kind,
             entry.lane_id,
             str(entry.priority),

@@ -48,7 +48,9 @@ async def run_audit(arguments: Namespace) -> int:
                 )
             finally:
                 end_progress()
-    lines = field_lines((f"checked {name}", count) for name, count in sorted(report.checked.items()))
+    lines = field_lines(
+        (f"checked {name.replace('_', ' ')}", count) for name, count in sorted(report.checked.items())
+    )
     rows = [[violation.invariant, violation.subject, violation.detail] for violation in report.violations]
     lines += table(["INVARIANT", "SUBJECT", "DETAIL"], rows) if rows else ["no invariant is violated"]
     note = "" if report.complete else "there are more violations than are shown"

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict
 
-from flowfabric.cli.exits import invalid_as_usage, needing_extra
-from flowfabric.cli.output import print_json, print_result
+from flowfabric.cli.exits import OK, invalid_as_usage, needing_extra
+from flowfabric.cli.output import print_json, print_note, print_result
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
@@ -67,8 +67,10 @@ def make_token(arguments: Namespace) -> int:
     entry = entry_for(token, arguments.name, [Role(role) for role in arguments.roles], namespace)
     # These JSON values are also valid TOML, provided that no character is escaped as a surrogate pair.
     fields = {name: json.dumps(value, ensure_ascii=False) for name, value in asdict(entry).items() if value}
-    toml = "\n".join(["[[token]]", *(f"{name} = {text}" for name, text in fields.items())])
-    return print_result(arguments, {"token": token, "entry": entry}, token, note=toml)
+    print_result(arguments, {"token": token, "entry": entry}, token)
+    if not arguments.json:
+        print_note("[[token]]", *(f"{name} = {text}" for name, text in fields.items()))
+    return OK
 
 
 def settings_of(arguments: Namespace) -> Settings:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 from flowfabric import errors
 from flowfabric.cli.output import (
     field_lines,
+    marked_lines,
     print_result,
     printable,
     shorten,
@@ -25,9 +26,10 @@ from flowfabric.cli.verbs.events import format_event, shown_details
 from flowfabric.cli.verbs.history import step_lines
 from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, journal_rows
 from flowfabric.cli.verbs.submissions import run_to_wire
+from flowfabric.cli.words import plain, plain_details, shown_failure
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.children import ListChildrenArgs
-from flowfabric.contracts.events import ListEventsArgs, family_of
+from flowfabric.contracts.events import Family, ListEventsArgs, family_of
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
@@ -177,7 +179,7 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
     room = LINES_MAX - len(why) - len(outcome) - len(work)
     lines = [shorten(line, SUMMARY_CHARS) for line in field_lines(fields)[:room]] + why
     title, traceback = _traceback(report)
-    optional = {title: traceback[-TRACEBACK_LINES:], **tables}
+    optional = {title: [shorten(line, SUMMARY_CHARS) for line in traceback[-TRACEBACK_LINES:]], **tables}
     for title, rows_of_section in optional.items():
         section = _section(title, rows_of_section)
         if len(lines) + len(section) <= room + len(why):
@@ -199,8 +201,9 @@ def _traceback(report: Report) -> tuple[str, list[str]]:
     failed = [attempt for attempt in report.attempts if attempt.failure_traceback]
     if not failed or report.run.public_state is PublicState.COMPLETED:
         return "", []
-    lines = failed[-1].failure_traceback.splitlines()
-    return f"traceback of attempt {failed[-1].attempt_index}", [*map(printable, lines)]
+    # An exception's message can imitate any part of a traceback, so every line is marked.
+    lines = marked_lines(failed[-1].failure_traceback.rstrip("\n"))
+    return f"traceback of attempt {failed[-1].attempt_index}", lines
 
 
 async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> Report:
@@ -267,15 +270,15 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
     return [
         ("execution", info.execution_id),
         ("kind", info.execution_kind),
-        ("state", vector.public_state),
+        ("state", plain(vector.public_state)),
         ("key", view.idempotency_key),
         *(("running step", _running(step, now)) for step in view.running_steps),
-        ("phase", vector.lifecycle_phase),
-        ("ownership", vector.ownership_state),
-        ("eligibility", vector.eligibility_state),
-        ("blocking reason", vector.blocking_reason),
-        ("attempt state", vector.attempt_state),
-        ("outcome", vector.terminal_outcome),
+        ("phase", plain(vector.lifecycle_phase)),
+        ("ownership", plain(vector.ownership_state)),
+        ("eligibility", plain(vector.eligibility_state)),
+        ("blocking reason", plain(vector.blocking_reason)),
+        ("attempt state", plain(vector.attempt_state)),
+        ("outcome", plain(vector.terminal_outcome)),
         ("lane", info.lane_id),
         ("namespace", info.namespace),
         ("priority", info.priority),
@@ -287,7 +290,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("failure hook", report.explanation.details.get("failure_hook")),
         ("hook of", report.explanation.details.get("hook_of")),
         ("parent", report.parent_id),
-        ("children", _counted(report.children)),
+        ("children", _counted({plain(state): count for state, count in report.children.items()})),
         ("cost", _counted(report.cost.own)),
         ("cost with children", _counted(report.cost.tree) if report.children else ""),
         ("limits", _counted(report.cost.limits)),
@@ -315,7 +318,7 @@ def _tables(report: Report) -> dict[str, list[str]]:
         [
             str(attempt.attempt_index),
             attempt.attempt_type,
-            attempt.attempt_state,
+            plain(attempt.attempt_state),
             shown_time(attempt.started_at),
             shown_time(attempt.ended_at),
             attempt.worker_instance_id,
@@ -339,8 +342,8 @@ def _tables(report: Report) -> dict[str, list[str]]:
         [
             shown_time(event["at_ms"]),
             event["family"],
-            event["name"],
-            shown_details(event["data"])[:DETAIL_CHARS],
+            plain(event["name"]),
+            shorten(_event_details(event), DETAIL_CHARS),
         ]
         for event in report.timeline
     ]
@@ -356,7 +359,15 @@ def _tables(report: Report) -> dict[str, list[str]]:
 
 
 def _failure(ended: RunView | AttemptInfo) -> str:
-    return " ".join(filter(None, (ended.failure_category, ended.failure_reason)))
+    return shown_failure(ended.failure_category, ended.failure_reason)
+
+
+def _event_details(event: dict[str, Any]) -> str:
+    if event["family"] == Family.TAG:
+        return shown_details(event["data"])
+    # In other events, the reason is a note or a failure's text.
+    has_code = event["family"] == Family.LEASE or event["name"] == "suspended"
+    return plain_details(event["data"], codes=("old", "new", "reason") if has_code else ("old", "new"))
 
 
 def _counted(amounts: dict[str, int]) -> str:
