@@ -64,3 +64,13 @@ def words_of(command, run=NOBODY, flow=NOBODY[7:], app="app:ff"):
 def options_of(parser):
     """Return a parser's options by flag."""
     return {flag: action for action in parser._actions for flag in action.option_strings}
+
+
+def commands(parser=None, words=()):
+    """Yield every command of the command line, and whether it declares that it writes to the store."""
+    for name, verb in verb_parsers(parser or build_parser()).items():
+        if isinstance(verb, ActionParser):
+            yield from ((f"{name} {action}", spec.writes) for action, spec in verb.specs.items())
+        else:
+            yield " ".join((*words, name)), verb.get_default("writes")
+            yield from commands(verb, (name,))

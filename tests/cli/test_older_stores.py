@@ -6,9 +6,8 @@ import sys
 
 import pytest
 
-from flowfabric.cli.base_parser import ActionParser
-from flowfabric.cli.parser import build_parser, parse_arguments
-from flowfabric.cli.reference import verb_parsers
+from flowfabric.cli.parser import parse_arguments
+from tests.cli.commands import commands
 from tests.stores.formats import KINDS, format_marks, lower, url_of
 
 APP = """
@@ -89,16 +88,6 @@ WITHOUT_ENGINE = {
     "backup": "copy.db",
 }
 """The other commands that do not write to a store."""
-
-
-def commands(parser=None, words=()):
-    """Yield every command of the command line, and whether it declares that it writes to the store."""
-    for name, verb in verb_parsers(parser or build_parser()).items():
-        if isinstance(verb, ActionParser):
-            yield from ((f"{name} {action}", spec.writes) for action, spec in verb.specs.items())
-        else:
-            yield " ".join((*words, name)), verb.get_default("writes")
-            yield from commands(verb, (name,))
 
 
 @pytest.fixture

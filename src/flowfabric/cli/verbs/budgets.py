@@ -19,6 +19,7 @@ from flowfabric.cli.output import (
     table,
 )
 from flowfabric.cli.session import execute, open_engine, pages, run
+from flowfabric.cli.unknown_names import dimensions_of, warn_of_unknown
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.client.budgets import Budget, Quota, budget_creation, quota_creation
 from flowfabric.contracts.budgets import BudgetCreated, ResetBudgetArgs
@@ -26,6 +27,7 @@ from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPolicyCreate
 from flowfabric.contracts.spending import BudgetSummary, ListBudgetsArgs, ListTopSpendersArgs
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
+from flowfabric.errors import BudgetNotFound, QuotaPolicyNotFound
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -51,7 +53,12 @@ def manage_budget(arguments: Namespace) -> int:
     }
     if arguments.name is None and arguments.action != "list":
         raise UsageError(f"the budget's name is missing. Usage: flowfabric budget {arguments.action} NAME")
-    return run(actions[arguments.action](arguments))
+    try:
+        return run(actions[arguments.action](arguments))
+    except BudgetNotFound as error:
+        # The engine knows only the id, which is derived from the name.
+        message = f"There is no budget {arguments.name!r}. Run 'budget list' to see the budgets."
+        raise BudgetNotFound(message, **error.details) from error
 
 
 async def _create(arguments: Namespace) -> int:
@@ -120,9 +127,14 @@ async def _list(arguments: Namespace) -> int:
 
 async def _top(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
-        budget_id = Budget(engine, arguments.namespace, arguments.name).budget_id
+        budget = Budget(engine, arguments.namespace, arguments.name)
+        if arguments.dimension is not None:
+            known = dimensions_of(await budget.status())
+            warn_of_unknown([arguments.dimension], known, f"{arguments.name} has no usage in the dimension")
         top = await engine.execute(
-            ListTopSpendersArgs(budget_id=budget_id, dimension=arguments.dimension, limit=arguments.limit)
+            ListTopSpendersArgs(
+                budget_id=budget.budget_id, dimension=arguments.dimension, limit=arguments.limit
+            )
         )
     unit = top.dimension
     rows = [[row.spender, row.execution_kind, f"{row.spent.get(unit, 0)} {unit}"] for row in top.spenders]
@@ -132,10 +144,13 @@ async def _top(arguments: Namespace) -> int:
 async def _limit(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
+        known = dimensions_of(await budget.status())
         await budget.change_limits(
             hard=dict(arguments.hard), soft=dict(arguments.soft), reason=arguments.reason
         )
         status = await budget.status()
+    problem = f"the limits were changed, but {arguments.name} has no usage or declared limit in the dimension"
+    warn_of_unknown(dict(arguments.hard) | dict(arguments.soft), known, problem)
     return print_result(arguments, status, f"changed the limits of {arguments.name}")
 
 
@@ -170,7 +185,11 @@ def manage_quota(arguments: Namespace) -> int:
         raise UsageError(
             f"the quota policy's name is missing. Usage: flowfabric quota {arguments.action} NAME"
         )
-    return run(actions[arguments.action](arguments))
+    try:
+        return run(actions[arguments.action](arguments))
+    except QuotaPolicyNotFound as error:
+        message = f"There is no quota policy {arguments.name!r}. Run 'quota list' to see the policies."
+        raise QuotaPolicyNotFound(message, **error.details) from error
 
 
 async def _create_quota(arguments: Namespace) -> int:

@@ -24,6 +24,7 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.run_keys import run_with_key
 from flowfabric.cli.session import execute, open_engine, pages, run
+from flowfabric.cli.unknown_names import warn_of_unmatched
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.lists import filter_of, shown_filter
 from flowfabric.cli.words import plain
@@ -248,6 +249,8 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
         parts = [
             part async for part in pages(engine, PreviewBulkArgs(act=request.act, filter=request.filter))
         ]
+        if not any(part.count for part in parts):
+            await warn_of_unmatched(engine, arguments.namespace, selection)
     if children := sum(part.children_left_out for part in parts):
         print_note(f"Attached children are replayed through their parents; left out: {children}.")
     _note_merged(sum(part.merged for part in parts))

@@ -17,6 +17,7 @@ from flowfabric.cli.output import (
     table_lines,
 )
 from flowfabric.cli.session import execute, open_engine, read_with_time, run
+from flowfabric.cli.unknown_names import warn_of_submissions
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.executions import delete_flow
 from flowfabric.cli.words import plain
@@ -78,6 +79,7 @@ async def _submit(arguments: Namespace) -> int:
     async with open_engine(arguments, create=True) as engine:
         submissions = Submissions({}, arguments.namespace)
         command, ids = await flow.command(engine, submissions, arguments.idempotency_key)
+        await warn_of_submissions(engine, arguments.namespace, command.executions)
         submitted = flow.run(lambda: engine, submissions, await engine.execute(command), ids)
     document = {"flow_id": submitted.flow_id, "duplicate": submitted.duplicate, "members": ids}
     note = "this flow was submitted before; showing the existing id" if submitted.duplicate else ""

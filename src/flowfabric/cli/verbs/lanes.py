@@ -13,6 +13,7 @@ from flowfabric.cli.output import (
     table,
 )
 from flowfabric.cli.session import open_engine, pages, read_with_time, run
+from flowfabric.cli.unknown_names import warn_of_unknown_lanes
 from flowfabric.contracts.lanes import LaneStateUnchanged, SetLaneStateArgs
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.contracts.states import LaneState
@@ -62,6 +63,7 @@ async def _set(arguments: Namespace) -> int:
         for lane_id in arguments.lanes
     ]
     async with open_engine(arguments) as engine:
+        await warn_of_unknown_lanes(engine, arguments.namespace, arguments.lanes)
         results = await engine.execute_many(commands)
     code = OK
     for lane_id, result in zip(arguments.lanes, results, strict=True):

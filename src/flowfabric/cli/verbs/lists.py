@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
+from flowfabric.cli.unknown_names import warn_of_unmatched
 from flowfabric.cli.words import plain
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
@@ -36,6 +37,8 @@ async def list_executions(arguments: Namespace) -> int:
             rows += page.executions
             if (cursor := page.next_cursor) is None:
                 break
+        if not rows:
+            await warn_of_unmatched(engine, arguments.namespace, selection)
     page = ListExecutionsResult(executions=tuple(rows), total_returned=len(rows), next_cursor=cursor)
     documents = [to_wire(row) | iso_times(row, "changed_at", "started_at", "ended_at") for row in rows]
     cells = [

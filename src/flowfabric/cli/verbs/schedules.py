@@ -20,6 +20,7 @@ from flowfabric.cli.output import (
     table,
 )
 from flowfabric.cli.session import execute, open_engine, run
+from flowfabric.cli.unknown_names import warn_of_submissions
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.cli.verbs.submissions import flag_options
@@ -120,6 +121,7 @@ async def _create(arguments: Namespace) -> None:
             value=value,
             options=options,
         )
+        await warn_of_submissions(engine, arguments.namespace, [creation.submission])
         created = (await engine.execute(creation)).changed
     _report(arguments, "was created" if created else "already exists", created=created)
 

@@ -18,6 +18,7 @@ from flowfabric import errors
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import print_each, print_note, print_result, printable, table
 from flowfabric.cli.session import execute, open_engine, run, user_name
+from flowfabric.cli.unknown_names import warn_of_unknown
 from flowfabric.cli.values import json_payload
 from flowfabric.client.approvals import open_approvals
 from flowfabric.client.runs import Run
@@ -121,6 +122,7 @@ async def send_signal(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         if arguments.waitpoint is None:
             outcome = await engine.execute(SendSignalArgs(**fields))
+            await _warn_if_not_awaited(engine, arguments, outcome)
         else:
             if arguments.token is None:
                 waitpoint_token = await read_token(engine, arguments.execution_id, arguments.waitpoint)
@@ -130,6 +132,20 @@ async def send_signal(arguments: Namespace) -> int:
                 DeliverSignalArgs(**fields, waitpoint_id=arguments.waitpoint, waitpoint_token=waitpoint_token)
             )
     return _report(arguments, outcome)
+
+
+async def _warn_if_not_awaited(engine: AnyEngine, arguments: Namespace, outcome: DeliverSignalResult) -> None:
+    """Say so if a signal was buffered although its run waits for signals with other names."""
+    if (
+        isinstance(outcome, SignalDuplicate)
+        or outcome.effect is not SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT
+    ):
+        return
+    # A token may be allowed to send signals, but not to read.
+    with suppress(errors.FlowFabricError):
+        page = await engine.execute(ListPendingWaitpointsArgs(execution_id=arguments.execution_id))
+        if awaited := {name for entry in page.entries for name in entry.required_signal_names}:
+            warn_of_unknown([arguments.name], awaited, "the run is waiting, but not for the signal")
 
 
 async def token(arguments: Namespace) -> int:
@@ -186,7 +202,7 @@ async def find_waitpoint(
             name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
         }
         raise errors.WaitpointNotFound(
-            "The execution is not waiting for that signal. "
+            f"The execution is not waiting for the signal {signal_name!r}. "
             f"It waits for {', '.join(map(repr, sorted(names)))}. "
             "Use one of these names (with `approve` or `refuse`, pass it as --signal)."
             if names

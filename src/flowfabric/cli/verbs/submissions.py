@@ -21,6 +21,7 @@ from flowfabric.cli.output import (
     shown_payload,
 )
 from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.unknown_names import warn_of_submissions
 from flowfabric.cli.values import decoded_json, json_payload, too_large
 from flowfabric.client.options import submit_options
 from flowfabric.client.runs import Run
@@ -63,6 +64,7 @@ async def _submit_one(arguments: Namespace, options: SubmitOptions) -> int:
     payload = json_payload("null" if arguments.input is None else arguments.input, "the input")
     async with open_engine(arguments, create=True) as engine:
         [command] = await _creations(engine, arguments, [payload], options)
+        await warn_of_submissions(engine, arguments.namespace, [command])
         outcome = await engine.execute(command)
         if arguments.wait:
             if not arguments.json:
@@ -79,6 +81,8 @@ async def _submit_many(arguments: Namespace, lines: JsonLines, options: SubmitOp
         print_note("there is nothing to submit: all lines are blank")
     submitted, refused, awaited = 0, 0, list[str]()
     async with open_engine(arguments, create=True) as engine:
+        example = await _creations(engine, arguments, [b"null"], options)
+        await warn_of_submissions(engine, arguments.namespace, example)
         for batch in lines.batches():
             try:
                 outcomes = await _submit_batch(engine, arguments, batch, options)
