@@ -1,11 +1,13 @@
 """The command line's parser: accepted arguments, error messages, and its reference page."""
 
 import re
+import shlex
 
 import pytest
 
 from flowfabric.cli import main, render_cli_reference
 from flowfabric.cli.exits import EXIT_CODES
+from flowfabric.cli.guides import COMMON_TASKS, EPILOGS
 from flowfabric.cli.parser import ENVIRONMENT, build_parser, parse_arguments
 from flowfabric.cli.reference import verb_parsers
 from tests.cli.conftest import ROOT
@@ -69,6 +71,10 @@ def test_every_verb_has_help(verb: str, capsys: pytest.CaptureFixture[str]) -> N
         ("steps", "omit it with --key"),
         ("cost", "retained executions"),
         ("worker", "ff_execution_ended_total"),
+        ("kinds", "on_failure=notify"),
+        ("list", "--tag customer=acme"),
+        ("log", "who did what"),
+        ("export", "--format spreadsheet"),
     ],
 )
 def test_help_answers_an_operators_first_question(
@@ -76,6 +82,13 @@ def test_help_answers_an_operators_first_question(
 ) -> None:
     assert main([verb, "--help"]) == 0
     assert words in " ".join(capsys.readouterr().out.split())
+
+
+def test_the_examples_of_the_help_are_valid_commands() -> None:
+    examples = re.findall(r"  flowfabric ([^|>\n]+)", "\n".join([COMMON_TASKS, *EPILOGS.values()]))
+    assert len(examples) > len(EPILOGS)
+    for words in (shlex.split(example.removesuffix("--help")) for example in examples):
+        assert parse_arguments(words).verb == words[0]
 
 
 def test_help_names_the_exit_codes_and_the_environment(capsys: pytest.CaptureFixture[str]) -> None:

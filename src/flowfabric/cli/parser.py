@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 from flowfabric.cli import values
 from flowfabric.cli.base_parser import ActionParser, KeyChoice, Parser, RunParser, as_sentence, common_options
 from flowfabric.cli.exits import EXIT_CODES
+from flowfabric.cli.guides import COMMON_TASKS, EPILOGS, GuideFormatter
 from flowfabric.cli.options import given_options, misplaced_option
 from flowfabric.contracts.options import Form, Subject, flags_of
 from flowfabric.util import constants
@@ -74,9 +75,9 @@ def build_parser() -> Parser:
     """Build the parser of the whole command line."""
     parser = Parser(
         prog=PROGRAM,
-        description="Durable execution: run workers, and submit, inspect and manage executions.",
+        description=f"Durable execution: run workers, and submit, inspect and manage runs.\n\n{COMMON_TASKS}",
         epilog=_epilog(),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        formatter_class=GuideFormatter,
         parents=[common_options()],
         allow_abbrev=False,
     )
@@ -183,11 +184,12 @@ def _reading_verbs(verbs: Any) -> None:
     )
     verb.add("NAME", "the lock's name")
 
-    verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions", writes=False)
+    summary = "find runs by tag, key, kind, state or time, and list them, newest first"
+    verb = _verb(verbs, "list", summary, "lists:list_executions", writes=False)
     _filter_options(verb, failure_formerly="--reason")
     _page_options(verb)
 
-    summary = "list execution kinds with their failure rates, waiting times and running times"
+    summary = "list kinds with their failure rates, waiting times and running times"
     verb = _verb(verbs, "kinds", summary, "reports:list_kinds", writes=False)
     text = f"start of the period, rounded down to the hour and at most 31 days ago: {_SINCE}"
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
@@ -197,10 +199,13 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
     _filter_options(verb, failure_formerly="--reason")
 
-    summary = "write the executions that match a filter to standard output, with their inputs and results"
+    summary = "write the runs that match a filter, with inputs and results, for a spreadsheet or a program"
     verb = _verb(verbs, "export", summary, "exports:export", writes=False)
-    text = "jsonl (one JSON object per line) or csv"
-    verb.add("--format FORMAT", text, choices=("jsonl", "csv"), default="jsonl", shown="jsonl")
+    text = (
+        "spreadsheet (CSV with ISO times and a byte-order mark, for Excel or LibreOffice), "
+        "csv (for programs) or jsonl (one JSON object per line); written to standard output"
+    )
+    verb.add("--format FORMAT", text, choices=("jsonl", "csv", "spreadsheet"), default="jsonl", shown="jsonl")
     _filter_options(verb, failure_formerly="--reason")
 
     summary = "show an execution's state, running steps, result or error, failed children and last steps"
@@ -237,7 +242,7 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("--tag KEY=VALUE", "only events of executions that had this tag", values.tag)
     _event_options(verb)
 
-    summary = "print the operator log: each operator action with its actor and reason"
+    summary = "show who did what and why: the operator log, newest first, with one line for a bulk action"
     verb = _verb(verbs, "log", summary, "events:log", writes=False)
     _event_options(verb)
 
@@ -663,6 +668,8 @@ def _verb(
         name,
         help=summary,
         description=as_sentence(summary),
+        epilog=EPILOGS.get(name),
+        formatter_class=GuideFormatter,
         parser_class=parser_class,
         parents=[common_options()],
         allow_abbrev=False,
@@ -758,7 +765,7 @@ def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     verb.add("--lane NAME", "only executions in this lane")
     text = "only runs whose failure, retry or cancellation reason contains this text"
     verb.add("--failure TEXT", text, formerly=failure_formerly)
-    verb.add("--tag KEY=VALUE...", "only executions with this tag; repeatable", values.tag)
+    verb.add("--tag KEY=VALUE...", "only runs with this tag, such as customer=acme; repeatable", values.tag)
     verb.add(
         "--since TIME",
         f"only executions that ended (or, if unfinished, were submitted) since this time: {_SINCE}",

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from flowfabric.cli.base_parser import ActionParser
 from flowfabric.cli.exits import EXIT_CODES
+from flowfabric.cli.guides import EPILOGS
 from flowfabric.cli.parser import ENVIRONMENT, build_parser
 
 INTRODUCTION = """\
@@ -77,7 +78,11 @@ def _section(level: str, parser: argparse.ArgumentParser, common_names: set[str]
     usage = " ".join([parser.prog, *words])
     parts = [f"{level} {parser.prog}\n", f"{parser.description}\n", f"```text\n{usage}\n```\n"]
     texts = _help_texts(argument for argument in own if argument.nargs != argparse.PARSER)
-    return [*parts, _table("argument", texts)] if texts else parts
+    if texts:
+        parts.append(_table("argument", texts))
+    if guide := EPILOGS.get(parser.prog.partition(" ")[2]):
+        parts.append(f"```text\n{guide}\n```\n")
+    return parts
 
 
 def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:

@@ -137,7 +137,7 @@ OPTIONS: Final = (
         "text",
         Flag(
             "--on-failure KIND",
-            "handler to submit if the execution ends without success",
+            "handler to submit if the run ends without success, for example to send an alert",
             "the handler's hook",
         ),
     ),

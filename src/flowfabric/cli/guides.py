@@ -1,0 +1,65 @@
+"""Examples for common tasks, which ``--help`` prints where a newcomer would look for them."""
+
+from __future__ import annotations
+
+import argparse
+import textwrap
+from typing import Final
+
+COMMON_TASKS: Final = """\
+common tasks:
+  find a customer's runs      flowfabric list --tag customer=acme
+  see one run                 flowfabric show --key order-4711
+  find who did what           flowfabric log
+  open runs in a spreadsheet  flowfabric export --format spreadsheet > runs.csv
+  replay failed runs          flowfabric replay --state failed --since 1d
+  get an alert for a failure  flowfabric kinds --help"""
+
+_ALERTS: Final = """\
+alerts for a kind's first failure:
+  A failure hook is a handler that is submitted for every run that ends
+  without success. Let it send your mail or chat message:
+    @ff.handler
+    async def notify(task: Task, failure: Failure) -> None: ...
+    @ff.handler(on_failure=notify)
+    async def invoice(task: Task, order_id: int) -> None: ...
+  `submit` and `schedule create` set the hook with --on-failure notify.
+
+  With Prometheus, start workers and servers with --metrics-listen, and alert on
+    sum by (kind) (increase(
+      ff_execution_ended_total{outcome=~"failed|expired"}[5m])) > 0
+  The shipped rule in deploy/alerts.yaml waits until 5% of a kind's runs fail."""
+
+EPILOGS: Final = {
+    "list": """\
+examples:
+  flowfabric list --tag customer=acme
+  flowfabric list --kind invoice --state failed --since 1w
+  flowfabric list --failure "out of paper" --since 2026-12-26
+
+A run gets its tags from `submit --tag`, `tags=` or `task.set_tags`; `show`
+prints them. Inputs and results cannot be searched.""",
+    "export": """\
+examples:
+  flowfabric export --format spreadsheet --tag customer=acme > runs.csv
+  flowfabric export --state failed --since 1d > failures.jsonl""",
+    "log": """\
+examples:
+  flowfabric log
+  flowfabric log --key order-4711
+  flowfabric log | grep actor=ana
+
+The actor is the API token's name, or the user name of a command that opens the
+store itself. The reason is the note that was given with --because.""",
+    "kinds": _ALERTS,
+    "worker": _ALERTS,
+    "server": _ALERTS,
+}
+"""The text after the options of a subcommand."""
+
+
+class GuideFormatter(argparse.HelpFormatter):
+    """A help formatter that wraps descriptions, but keeps the layout of a text with several lines."""
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        return textwrap.indent(text, indent) if "\n" in text else super()._fill_text(text, width, indent)
