@@ -48,9 +48,9 @@ def test_the_flow_is_drawn(shell: Shell) -> None:
         "MEMBER KIND STATE EXECUTION AFTER",
         f"#0 left fetch waiting {ids['left']}",
         f"#1 right fetch delayed {ids['right']}",
-        f"#2 report report waiting_children {ids['report']} #0 #1: all of 2 (0 succeeded, pending)",
-        f"#3 short short waiting_children {ids['short']} #0 #1: 1 of 2 (0 succeeded, pending)",
-        f"#4 mail mail waiting_children {ids['mail']} #2 #3: any of 2 (0 succeeded, pending)",
+        f"#2 report report waiting for others {ids['report']} #0 #1: all of 2 (0 succeeded, pending)",
+        f"#3 short short waiting for others {ids['short']} #0 #1: 1 of 2 (0 succeeded, pending)",
+        f"#4 mail mail waiting for others {ids['mail']} #2 #3: any of 2 (0 succeeded, pending)",
     ]
 
 
