@@ -73,7 +73,11 @@ def test_every_command_opens_the_store_of_the_settings_file(command, flag, confi
     assert not Path("flowfabric.db").exists()
 
 
-@pytest.mark.parametrize("text", [None, 'ulr = "memory://"', 'url = ""'], ids=["absent", "typo", "empty"])
+@pytest.mark.parametrize(
+    "text",
+    [None, 'ulr = "memory://"', 'url = ""', r'token = "\u0000"'],
+    ids=["absent", "typo", "empty", "nul"],
+)
 def test_a_wrong_settings_file_creates_no_default_store(text, shell, capsys):
     if text is not None:
         Path("settings.toml").write_text(text)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from flowfabric.cli.exits import invalid_as_usage
+from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.settings import (
     EVERYTHING,
     fill_environment,
@@ -81,8 +81,14 @@ def applied_settings(arguments: Namespace) -> Iterator[None]:
     if file is not None:
         exported["FF_CONFIG"] = str(file.absolute())
     changes = dict(exported.items() - sources.environment.items())
-    os.environ.update(changes)
     try:
+        try:
+            os.environ.update(changes)
+        except ValueError as error:
+            raise UsageError(
+                f"{file} has a character that environment variables cannot hold here. "
+                "Use a UTF-8 locale, such as LANG=C.UTF-8, or remove the character."
+            ) from error
         yield
     finally:
         for name in changes:
