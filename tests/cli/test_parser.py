@@ -1,11 +1,13 @@
 """The command line's parser: accepted arguments, error messages, and its reference page."""
 
 import re
+import shlex
 
 import pytest
 
 from flowfabric.cli import main, render_cli_reference
 from flowfabric.cli.exits import EXIT_CODES
+from flowfabric.cli.guides import COMMON_TASKS, EPILOGS
 from flowfabric.cli.parser import ENVIRONMENT, build_parser, parse_arguments
 from flowfabric.cli.reference import verb_parsers
 from tests.cli.conftest import ROOT
@@ -22,20 +24,12 @@ def test_common_options_stand_before_or_after_the_verb(words: list[str]) -> None
     assert (found.url, found.json) == ("u", True)
 
 
-def test_the_environment_is_used_where_an_option_is_absent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FF_URL", "sqlite:///env.db")
-    monkeypatch.setenv("FF_NAMESPACE", "tenant")
-    found = parse_arguments(["list"])
-    assert (found.url, found.namespace) == ("sqlite:///env.db", "tenant")
-    assert parse_arguments(["list", "--namespace", "own"]).namespace == "own"
-
-
 def test_an_empty_variable_that_names_the_store_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("FF_URL", "")
     assert main(["list"]) == 2
-    assert "FF_URL is set but empty. Give it a value, or remove it. See" in capsys.readouterr().err
+    assert "FF_URL is set but empty. Give it a value, or remove it." in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -74,9 +68,13 @@ def test_every_verb_has_help(verb: str, capsys: pytest.CaptureFixture[str]) -> N
     [
         ("replay", "the complete corrected input"),
         ("refuse", "every field that its type requires"),
-        ("steps", "show --key KEY"),
+        ("steps", "omit it with --key"),
         ("cost", "retained executions"),
         ("worker", "ff_execution_ended_total"),
+        ("kinds", "on_failure=notify"),
+        ("list", "--tag customer=acme"),
+        ("log", "who did what"),
+        ("export", "--format spreadsheet"),
     ],
 )
 def test_help_answers_an_operators_first_question(
@@ -84,6 +82,13 @@ def test_help_answers_an_operators_first_question(
 ) -> None:
     assert main([verb, "--help"]) == 0
     assert words in " ".join(capsys.readouterr().out.split())
+
+
+def test_the_examples_of_the_help_are_valid_commands() -> None:
+    examples = re.findall(r"  flowfabric ([^|>\n]+)", "\n".join([COMMON_TASKS, *EPILOGS.values()]))
+    assert len(examples) > len(EPILOGS)
+    for words in (shlex.split(example.removesuffix("--help")) for example in examples):
+        assert parse_arguments(words).verb == words[0]
 
 
 def test_help_names_the_exit_codes_and_the_environment(capsys: pytest.CaptureFixture[str]) -> None:

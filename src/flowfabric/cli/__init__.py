@@ -40,13 +40,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def run_verb() -> int:
         with loading():
-            verb = getattr(import_module(module), name)
-        code = verb(arguments)
-        if isinstance(code, int):
-            return code
-        from flowfabric.cli.session import run
+            from flowfabric.cli.session import run
+            from flowfabric.cli.settings import applied_settings
 
-        return int(run(code))
+            verb = getattr(import_module(module), name)
+        with applied_settings(arguments):
+            if "key_choice" in arguments and arguments.key is not None:
+                from flowfabric.cli.run_keys import run_with_key
+
+                setattr(arguments, arguments.key_replaces, run(run_with_key(arguments, arguments.key_choice)))
+            code = verb(arguments)
+            return code if isinstance(code, int) else int(run(code))
 
     return run_guarded(run_verb)
 

@@ -6,7 +6,7 @@ import argparse
 import copy
 import sys
 from functools import cache
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeAlias
 
 from flowfabric.cli import values
 from flowfabric.cli.exits import USAGE
@@ -15,6 +15,9 @@ from flowfabric.util import constants
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+KeyChoice: TypeAlias = Literal["newest", "open", "only"]
+"""Which run a command takes if several have its ``--key``: the newest, the only open one, or none."""
 
 
 class Parser(argparse.ArgumentParser):
@@ -25,7 +28,14 @@ class Parser(argparse.ArgumentParser):
         self.register("type", None, values.filled)
 
     def add(
-        self, usage: str, text: str, convert: Any = None, *, shown: object = None, **options: Any
+        self,
+        usage: str,
+        text: str,
+        convert: Any = None,
+        *,
+        shown: object = None,
+        formerly: str = "",
+        **options: Any,
     ) -> argparse.Action:
         """Add an argument, spelled as in a usage line.
 
@@ -35,8 +45,12 @@ class Parser(argparse.ArgumentParser):
             text: the argument's help text.
             convert: the function that parses the argument's value.
             shown: the default value as the help text should show it.
+            formerly: the option's flag in earlier releases, which stays accepted. It has another meaning in
+                some other command.
             options: further keyword arguments for ``add_argument``.
         """
+        if formerly:
+            text = f"{text}; formerly {formerly}"
         if shown is not None:
             text = f"{text} (default: {shown})"
         flag, _, value = usage.rpartition(" ")
@@ -54,7 +68,17 @@ class Parser(argparse.ArgumentParser):
             options["nargs"] = "+"
         value = value.strip("[].")
         name = flag or options.pop("dest", value.lower())
-        return self.add_argument(name, metavar=value, type=convert, help=text, **options)
+        argument = self.add_argument(name, metavar=value, type=convert, help=text, **options)
+        if formerly:
+            options |= {"dest": argument.dest, "spelling_of": name}
+            self.add_argument(formerly, metavar=value, type=convert, help=argparse.SUPPRESS, **options)
+        return argument
+
+    def add_key(self, choice: KeyChoice, replaces: str, text: str) -> None:
+        """Add ``--key``. Before the command runs, its run's id is stored in the argument ``replaces``."""
+        taken = {"newest": "the newest is used", "open": "only one may be open", "only": "give the id"}
+        self.add("--key KEY", f"{text}; if several runs have it, {taken[choice]}")
+        self.set_defaults(key_choice=choice, key_replaces=replaces)
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line usage error that points to ``--help``, and exit."""
@@ -62,6 +86,39 @@ class Parser(argparse.ArgumentParser):
 
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
+
+
+class RunParser(Parser):
+    """The parser of a subcommand whose first argument is a run's id, which ``--key`` may replace."""
+
+    def add_run(self, choice: KeyChoice, *, is_alone: bool = True) -> None:
+        """Add ``ID`` and ``--key``. ``is_alone`` says that no other positional argument follows."""
+        text = "the run's full id, as `list` prints it; omit it with --key"
+        self._id = self.add("[ID]" if is_alone else "ID", text, values.execution_id, dest="execution_id")
+        self.add_key(choice, "execution_id", "the run's idempotency key, in place of ID")
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments, without expecting an id if ``--key`` is among them.
+
+        An optional id would not do: argparse would give it the value of the argument that follows it.
+        """
+        words = args[: args.index("--")] if "--" in args else args
+        has_key = any(word.partition("=")[0] == "--key" for word in words)
+        if has_key and words[0].startswith("{fp:"):
+            self.error("give either ID or --key, but not both")
+        position = self._actions.index(self._id)
+        if has_key:
+            del self._actions[position]
+        try:
+            parsed, extra = super().parse_known_args(args, namespace)
+        finally:
+            if has_key:
+                self._actions.insert(position, self._id)
+        if has_key and any(not word.startswith("-") for word in extra[:1]):
+            self.error("there are too many arguments; give either ID or --key, but not both")
+        if not has_key and parsed.execution_id is None:
+            self.error("give the run's ID, or its idempotency key with --key")
+        return parsed, extra
 
 
 class ActionParser(Parser):
@@ -155,6 +212,12 @@ def common_options() -> argparse.ArgumentParser:
         "--namespace",
         metavar="NAME",
         help=f"namespace to work in (default: FF_NAMESPACE, else {constants.DEFAULT_NAMESPACE})",
+    )
+    group.add_argument(
+        "--config",
+        metavar="FILE",
+        type=values.filled,
+        help="TOML file of settings; flags and environment variables override it (default: FF_CONFIG)",
     )
     group.add_argument(
         "--json", action="store_true", help="print JSON: one document, or one per line for multiple results"

@@ -1,13 +1,15 @@
 """Command output: JSON for programs, aligned text for people.
 
 Control characters in stored data are escaped, so that a payload cannot move the cursor or change the
-colours of the user's terminal.
+colours of the user's terminal. Line feeds are escaped too: each line of output is a separate argument, so
+stored text cannot start a line of its own.
 """
 
 from __future__ import annotations
 
 import codecs
 import json
+import re
 import shutil
 import sys
 from typing import TYPE_CHECKING, Any, Final
@@ -18,7 +20,7 @@ from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
-from flowfabric.util.escapes import escape_json, escape_lines
+from flowfabric.util.escapes import escape_json, escape_line
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -48,7 +50,7 @@ def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note:
             print_json(outcome)
         return OK
     if lines:
-        print(*map(escape_lines, lines), sep="\n", flush=True)
+        print(*map(escape_line, lines), sep="\n", flush=True)
     if note:
         print_note(note)
     return OK
@@ -60,8 +62,10 @@ def print_page(arguments: Namespace, page: Any, lines: list[str], cursor: object
     return print_result(arguments, page, *lines, note=note)
 
 
-def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -> int:
+def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "", **members: object) -> int:
     """Print the error of one command in a batch, and return the exit code.
+
+    The item that was refused is named by ``subject`` in the message, and by ``members`` in the JSON.
 
     Raises:
         StoreError: ``refusal`` is a store error, which aborts the whole subcommand.
@@ -69,7 +73,7 @@ def print_refusal(arguments: Namespace, refusal: Exception, subject: str = "") -
     if isinstance(refusal, StoreError):
         raise refusal
     if arguments.json:
-        print_json(failure_to_wire(refusal))
+        print_json(failure_to_wire(refusal) | members)
     print_failure(refusal, subject=subject)
     return REFUSED
 
@@ -78,7 +82,7 @@ def print_json(value: Any) -> None:
     """Print a JSON document on one line, and flush standard output."""
     text = msgspec.json.encode(to_wire(value)).decode()
     if not text.isascii() and codecs.lookup(sys.stdout.encoding or "ascii").name != "utf-8":
-        text = json.dumps(json.loads(text), separators=(",", ":"))  # escapes non-ASCII characters
+        text = re.sub(r"[^\x00-\x7f]+", lambda found: json.dumps(found[0])[1:-1], text)
     sys.stdout.write(escape_json(text) + "\n")
     sys.stdout.flush()
 
@@ -116,9 +120,18 @@ def field_lines(fields: Iterable[tuple[str, object]]) -> list[str]:
     return [f"{name.ljust(size)}{GAP}{value}".rstrip() for name, value in pairs]
 
 
-def print_note(text: str) -> None:
+def marked_lines(text: str) -> list[str]:
+    r"""Return the lines of a stored text, each marked so that it cannot pose as other output.
+
+    >>> marked_lines("a\nb")
+    ['  | a', '  | b']
+    """
+    return [f"  | {printable(line)}" for line in text.split("\n")]
+
+
+def print_note(*lines: str) -> None:
     """Print a remark on standard error, where it does not mix with the result."""
-    print(escape_lines(text), file=sys.stderr, flush=True)
+    print(*map(escape_line, lines), sep="\n", file=sys.stderr, flush=True)
 
 
 def print_progress(text: str) -> None:

@@ -9,9 +9,10 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from flowfabric.cli import values
-from flowfabric.cli.base_parser import ActionParser, Parser, as_sentence, common_options
+from flowfabric.cli.base_parser import ActionParser, KeyChoice, Parser, RunParser, as_sentence, common_options
 from flowfabric.cli.exits import EXIT_CODES
-from flowfabric.cli.options import misplaced_option
+from flowfabric.cli.guides import COMMON_TASKS, EPILOGS, GuideFormatter
+from flowfabric.cli.options import given_options, misplaced_option
 from flowfabric.contracts.options import Form, Subject, flags_of
 from flowfabric.util import constants
 
@@ -31,7 +32,7 @@ ENVIRONMENT: Final = {
     "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
     "and `keys rotate` install (default: random)",
     "FF_PUBLIC_URL": "the server's public URL, used in links that answer waitpoints",
-    "FF_CONFIG": "TOML file of server and worker settings; --config overrides it",
+    "FF_CONFIG": "TOML file of settings, which every command reads; --config overrides it",
     "FF_DEBUG": "if set, print a traceback with every error",
 }
 
@@ -44,11 +45,15 @@ _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
 _KIND: Final = "execution kind, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
-_REASON: Final = "reason to record in the operator log"
+_SINCE: Final = (
+    "a duration such as 1h30m or 1w, a date such as 2026-12-26 (from 00:00 UTC), "
+    "or an ISO 8601 time with a UTC offset"
+)
+_NOTE: Final = "note to record in the operator log"
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Parse a command line, and fill in the URL and namespace from the environment.
+    """Parse a command line. ``settings.applied_settings`` adds what other sources say.
 
     Raises:
         SystemExit: the command line is invalid, or asks for help or the version.
@@ -57,21 +62,12 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     arguments = parser.parse_args(argv)
     if message := misplaced_option(arguments):
         parser.error(message)
-    from flowfabric.errors import InvalidInput
-    from flowfabric.settings import variable
-
+    if {"--execution", "--key"} <= given_options(arguments):
+        parser.error("give either --execution or --key, but not both")
     parsed = vars(arguments)
     if specs := parsed.get("action_specs"):
         arguments.writes = specs[arguments.action].writes
-    arguments.url_given, arguments.namespace_given = parsed.get("url"), parsed.get("namespace")
-    try:
-        arguments.url = arguments.url_given or variable("FF_URL") or constants.DEFAULT_URL
-        arguments.namespace = (
-            arguments.namespace_given or variable("FF_NAMESPACE") or constants.DEFAULT_NAMESPACE
-        )
-    except InvalidInput as error:
-        parser.error(str(error).rstrip("."))
-    arguments.json = parsed.get("json", False)
+    arguments.json, arguments.config = parsed.get("json", False), parsed.get("config")
     return arguments
 
 
@@ -79,9 +75,9 @@ def build_parser() -> Parser:
     """Build the parser of the whole command line."""
     parser = Parser(
         prog=PROGRAM,
-        description="Durable execution: run workers, and submit, inspect and manage executions.",
+        description=f"Durable execution: run workers, and submit, inspect and manage runs.\n\n{COMMON_TASKS}",
         epilog=_epilog(),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        formatter_class=GuideFormatter,
         parents=[common_options()],
         allow_abbrev=False,
     )
@@ -138,7 +134,6 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("[APP]", "the app, as a Python file or as module:attribute", default="app.py", shown="app.py")
     address = f"{constants.DEFAULT_LISTEN_ADDRESS}, or the next free port"
     verb.add("--listen ADDRESS", "host and port of the web page", shown=address)
-    verb.set_defaults(config=None)
 
     summary = "run an app's handlers until SIGTERM or SIGINT, then shut down gracefully"
     verb = _verb(verbs, "worker", summary, "worker:work", writes=True)
@@ -169,7 +164,11 @@ def _running_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
     verb.add("KIND", _KIND)
     verb.add("[INPUT]", f"the execution's input: {_JSON}", shown="null")
-    verb.add("--many FILE", "submit one execution per line of JSON in FILE (- for stdin)")
+    verb.add(
+        "--many FILE",
+        "submit one run per line of JSON in FILE (- for stdin); a line that is not JSON stops the file, "
+        "and any other refused line is named while the rest are submitted",
+    )
     _submission_options(verb, "run")
     verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")
     verb.add("--timeout TIME", "maximum time to wait with --wait", values.duration_ms)
@@ -185,58 +184,55 @@ def _reading_verbs(verbs: Any) -> None:
     )
     verb.add("NAME", "the lock's name")
 
-    verb = _verb(verbs, "list", "list executions, newest first", "lists:list_executions", writes=False)
-    _filter_options(verb, by_reason=True)
+    summary = "find runs by tag, key, kind, state or time, and list them, newest first"
+    verb = _verb(verbs, "list", summary, "lists:list_executions", writes=False)
+    _filter_options(verb, failure_formerly="--reason")
     _page_options(verb)
 
-    summary = "list execution kinds with their failure rates, waiting times and running times"
+    summary = "list kinds with their failure rates, waiting times and running times"
     verb = _verb(verbs, "kinds", summary, "reports:list_kinds", writes=False)
-    text = (
-        "start of the period, rounded down to the hour and at most 31 days ago: "
-        "a duration such as 7d, or an ISO 8601 time with a UTC offset"
-    )
+    text = f"start of the period, rounded down to the hour and at most 31 days ago: {_SINCE}"
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
 
     summary = "add up the costs of retained executions and their descendants by the value of a tag"
     verb = _verb(verbs, "cost", summary, "reports:show_costs", writes=False)
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
-    _filter_options(verb, by_reason=True)
+    _filter_options(verb, failure_formerly="--reason")
 
-    summary = "write the executions that match a filter to standard output, with their inputs and results"
+    summary = "write the runs that match a filter, with inputs and results, for a spreadsheet or a program"
     verb = _verb(verbs, "export", summary, "exports:export", writes=False)
-    text = "jsonl (one JSON object per line) or csv"
-    verb.add("--format FORMAT", text, choices=("jsonl", "csv"), default="jsonl", shown="jsonl")
-    _filter_options(verb, by_reason=True)
+    text = (
+        "spreadsheet (CSV with ISO times and a byte-order mark, for Excel or LibreOffice), "
+        "csv (for programs) or jsonl (one JSON object per line); written to standard output"
+    )
+    verb.add("--format FORMAT", text, choices=("jsonl", "csv", "spreadsheet"), default="jsonl", shown="jsonl")
+    _filter_options(verb, failure_formerly="--reason")
 
     summary = "show an execution's state, running steps, result or error, failed children and last steps"
-    verb = _verb(verbs, "show", summary, "show:show", writes=False)
-    verb.add("[ID]", "the execution's full id; omit it with --key", values.execution_id, dest="execution_id")
-    verb.add("--key KEY", "show the newest execution that was submitted with this idempotency key")
+    verb = _run_verb(verbs, "show", summary, "show:show", writes=False, choice="newest")
     verb.add("--all", "also show all attempts, the whole journal and the latest events")
 
-    verb = _verb(
-        verbs, "steps", "list an execution's steps with their durations", "history:list_steps", writes=False
-    )
-    _id(verb)
+    summary = "list an execution's steps with their durations"
+    verb = _run_verb(verbs, "steps", summary, "history:list_steps", writes=False, choice="newest")
     verb.add("--slowest", "list the slowest steps first, instead of in the order in which they returned")
     _page_options(verb, limit=constants.PAGE_ROWS_MAX)
 
     summary = "print the records that an execution's handler has written with Python's logging"
-    verb = _verb(verbs, "logs", summary, "history:print_logs", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "logs", summary, "history:print_logs", writes=False, choice="newest")
     verb.add("--level LOWEST", "only records of this level and above: info, warning, error or critical")
     verb.add("--cursor CURSOR", "continue after a page that --json has printed")
 
     summary = "explain why an execution is not running, and how to unblock it"
-    verb = _verb(verbs, "explain", summary, "show:explain", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "explain", summary, "show:explain", writes=False, choice="newest")
 
     summary = "print an execution's stream frames as they are written, until it ends"
-    verb = _verb(verbs, "tail", summary, "events:tail", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "tail", summary, "events:tail", writes=False, choice="newest")
     either = verb.add_mutually_exclusive_group()
     either.add_argument(
-        "--attempt", type=int, metavar="N", help="only the frames of this attempt; the first attempt is 0"
+        "--attempt",
+        type=values.whole,
+        metavar="N",
+        help="only the frames of this attempt; the first attempt is 0",
     )
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
@@ -246,7 +242,7 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("--tag KEY=VALUE", "only events of executions that had this tag", values.tag)
     _event_options(verb)
 
-    summary = "print the operator log: each operator action with its actor and reason"
+    summary = "show who did what and why: the operator log, newest first, with one line for a bulk action"
     verb = _verb(verbs, "log", summary, "events:log", writes=False)
     _event_options(verb)
 
@@ -254,22 +250,22 @@ def _reading_verbs(verbs: Any) -> None:
 def _operating_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "cancel", "cancel unfinished executions", "executions:operate", writes=True)
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
+    _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add("--no-rollback", "cancel immediately, without running compensations")
 
     verb = _verb(verbs, "replay", "run finished executions again", "executions:operate", writes=True)
-    _ids_or_filter(verb, by_reason=True)
+    _ids_or_filter(verb, failure_formerly="--reason")
+    verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
     text = (
-        "the complete corrected input, not only the changed fields, for one ID that has finished or is "
-        f"held back for its input; `show` prints the stored one: {_JSON}"
+        "the complete corrected input, not only the changed fields, for one run (ID or --key) "
+        f"that has finished or is held back for its input; `show` prints the stored one: {_JSON}"
     )
     verb.add("--input INPUT", text, shown="the stored input")
     _correction(verb)
 
     summary = "submit a copy of an execution that continues from a given step"
-    verb = _verb(verbs, "fork", summary, "executions:fork", writes=True)
-    _id(verb)
+    verb = _run_verb(verbs, "fork", summary, "executions:fork", writes=True, choice="only", is_alone=False)
     verb.add("STEP", "name of the first step to run again")
     verb.add("--input INPUT", f"the copy's input: {_JSON}", shown="the original input")
     _correction(verb)
@@ -277,7 +273,7 @@ def _operating_verbs(verbs: Any) -> None:
     summary = "prevent workers from claiming executions until they are unpaused"
     verb = _verb(verbs, "pause", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", "reason to record with the pause", default="paused by an operator")
+    _note(verb, "note to record with the pause", default="paused by an operator")
 
     verb = _verb(
         verbs, "unpause", "let workers claim paused executions again", "executions:operate", writes=True
@@ -287,16 +283,14 @@ def _operating_verbs(verbs: Any) -> None:
     summary = "delete finished executions and their descendants for good, with all their data"
     verb = _verb(verbs, "delete", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
 
 
 def _signal_verbs(verbs: Any) -> None:
     for name, approved in (("approve", True), ("refuse", False)):
-        verb = _verb(
-            verbs, name, f"{name} an execution's pending approval request", "signals:approve", writes=True
-        )
+        summary = f"{name} an execution's pending approval request"
+        verb = _run_verb(verbs, name, summary, "signals:approve", writes=True, choice="open")
         verb.set_defaults(approved=approved)
-        _id(verb)
         verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
         payload = '{"approved": true}' if approved else '{"approved": false}'
         text = f'the answer, with every field that its type requires ("approved" is added): {_JSON}'
@@ -310,18 +304,16 @@ def _signal_verbs(verbs: Any) -> None:
         title="actions", metavar="[ACTION]", parser_class=cast("type[Parser]", _verb_parser)
     )
     summary = "remove a person from an approval, invalidating their answer and link"
-    verb = _verb(actions, "revoke", summary, "signals:revoke", writes=True)
-    _id(verb)
+    verb = _run_verb(actions, "revoke", summary, "signals:revoke", writes=True, choice="open", is_alone=False)
     verb.add("NAME", "the approval's name")
     verb.add("PERSON", "the person to remove")
-    verb.add("--reason TEXT", _REASON)
+    _note(verb, default=None)
 
-    verb = _verb(verbs, "signal", "send a signal to an execution", "signals:send_signal", writes=True)
-    verb.add("ID", "the execution's full id; omit it with --key", dest="execution_id")
-    # With --key, the user omits ID, but it is NAME that is declared optional. If ID were optional instead,
-    # argparse would mistake an id that is followed by an option for the signal's name.
-    verb.add("NAME", "the signal's name").required = False
-    verb.add("--key KEY", "identify the execution by the idempotency key it was submitted with")
+    summary = "send a signal to an execution"
+    verb = _run_verb(
+        verbs, "signal", summary, "signals:send_signal", writes=True, choice="open", is_alone=False
+    )
+    verb.add("NAME", "the signal's name")
     verb.add("--payload JSON", f"the signal's payload: {_JSON}")
     text = "deliver only to this waitpoint; by default the signal goes to a current or future wait for NAME"
     verb.add("--waitpoint ID", text, values.uuid)
@@ -330,13 +322,11 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
 
     summary = "print an open waitpoint's token, which lets its holder send a signal"
-    verb = _verb(verbs, "token", summary, "signals:token", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "token", summary, "signals:token", writes=False, choice="open", is_alone=False)
     verb.add("[WAITPOINT]", "the waitpoint's id; optional if only one waitpoint is open", values.uuid)
 
     summary = "print a single-use link for answering a waitpoint in a browser"
-    verb = _verb(verbs, "link", summary, "signals:link", writes=False)
-    _id(verb)
+    verb = _run_verb(verbs, "link", summary, "signals:link", writes=False, choice="open", is_alone=False)
     verb.add("NAME", "name of the signal that the link sends")
     verb.add("--question TEXT", "question to show on the link's page", str, default="")
     text = "an answer to offer, and the payload that it sends; repeatable"
@@ -344,7 +334,7 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add(
         "--person PERSON", "make the link personal, so that its answer is always recorded under this name"
     )
-    verb.add("--public-url URL", "the server's public URL", shown="FF_PUBLIC_URL")
+    verb.add("--public-url URL", "the server's public URL", shown="FF_PUBLIC_URL, else the server in --url")
 
 
 def _budget_verb(verbs: Any) -> None:
@@ -352,7 +342,7 @@ def _budget_verb(verbs: Any) -> None:
     # Make NAME optional by clearing "required". If it were declared as [NAME], argparse would reject a name
     # that follows an option.
     verb.add("NAME", _POSITIONAL).required = False
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
     verb.add("--setting NAME...", "remove only the override of this setting, such as hard.tokens; repeatable")
     verb.add(
         "--dimension NAME",
@@ -384,9 +374,9 @@ def _budget_verb(verbs: Any) -> None:
     verb.add_action(
         "top", "list a budget's biggest spenders", "--dimension", "--limit", writes=False, takes=name
     )
-    verb.add_action("limit", "override a budget's limits", *limits, "--reason", writes=True, takes=name)
+    verb.add_action("limit", "override a budget's limits", *limits, "--because", writes=True, takes=name)
     summary = "restore a budget's declared limits"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
     verb.add_action("reset", "reset a budget's usage to zero", writes=True, takes=name, strict=False)
 
 
@@ -404,7 +394,7 @@ def _quota_verb(verbs: Any) -> None:
     verb.add("--concurrent N", limits["--concurrent"], values.whole, default=0, shown=0)
     text = "remove only the override of window_seconds, max_requests or max_concurrent; repeatable"
     verb.add("--setting NAME...", text)
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
 
     name = {"NAME": "the quota policy's name or id"}
     verb.add_action(
@@ -415,9 +405,9 @@ def _quota_verb(verbs: Any) -> None:
         "show", "show a quota policy's limits, overrides and busiest keys", writes=False, takes=name
     )
     summary = "override a quota policy's limits; omitted limits stay unchanged"
-    verb.add_action("limit", summary, "--reason", writes=True, takes=name | limits)
+    verb.add_action("limit", summary, "--because", writes=True, takes=name | limits)
     summary = "restore a quota policy's declared limits"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
 
 
 def _flow_verb(verbs: Any) -> None:
@@ -425,14 +415,15 @@ def _flow_verb(verbs: Any) -> None:
     verb.add("[SUBJECT]", _POSITIONAL)
     verb.add("--idempotency-key KEY", "deduplication key; submitting it again returns the existing flow")
     _page_options(verb)
-    verb.add("--reason TEXT", "reason to record with the cancellation", default="cancelled by an operator")
+    _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add(
-        "--policy POLICY",
+        "--cancel-policy POLICY",
         "which members to cancel: cancel_all (all unfinished members), cancel_pending (members that have "
         "not started) or cancel_flow_only (no members)",
         choices=constants.FLOW_CANCELLATION_POLICIES,
         default="cancel_all",
         shown="cancel_all",
+        formerly="--policy",
     )
 
     verb.add("--yes", "do not ask for confirmation on a terminal")
@@ -442,22 +433,17 @@ def _flow_verb(verbs: Any) -> None:
     verb.add_action("list", "list flows", *_PAGE, writes=False)
     verb.add_action("show", "show a flow's state and its graph of members", writes=False, takes=flow_id)
     verb.add_action("members", "list a flow's members", *_PAGE, writes=False, takes=flow_id)
-    verb.add_action("cancel", "cancel a flow", "--reason", "--policy", writes=True, takes=flow_id)
+    verb.add_action("cancel", "cancel a flow", "--because", "--cancel-policy", writes=True, takes=flow_id)
     summary = "delete a flow that has ended for good, with its members and all their data"
-    verb.add_action("delete", summary, "--yes", writes=True, takes=flow_id | {"--reason": _REASON})
+    verb.add_action("delete", summary, "--yes", writes=True, takes=flow_id | {"--because": _NOTE})
 
 
 def _lane_verb(verbs: Any) -> None:
     verb = _verb_with_actions(verbs, "lane", "list lanes and change their state", "lanes:manage_lanes")
     verb.add("[NAME...]", _POSITIONAL, dest="lanes")
-    verb.add(
-        "--reason TEXT",
-        "reason for the change, which is also shown on the lane's waiting executions",
-        str,
-        default="",
-    )
+    _note(verb, "note for the operator log, which is also shown on the lane's waiting runs")
     verb.add("--limit N", "maximum number of lanes to list", values.positive, default=100, shown=100)
-    verb.add("--cursor NAME", "start the list after this lane")
+    verb.add("--cursor CURSOR", "start the list after this lane")
     count = constants.FLOW_PARTITIONS
     verb.add(
         "--partitions N",
@@ -474,7 +460,9 @@ def _lane_verb(verbs: Any) -> None:
         "drain": "reject new submissions to lanes; workers still claim from them",
         "disable": "reject new submissions to lanes, and stop workers from claiming from them",
     }.items():
-        verb.add_action(action, summary, "--reason", writes=True, takes={"NAME...": f"the lanes to {action}"})
+        verb.add_action(
+            action, summary, "--because", writes=True, takes={"NAME...": f"the lanes to {action}"}
+        )
     summary = "show which lanes share a partition when execution ids are partitioned by lane"
     lanes = {"[NAME...]": "the lanes to compare (default: all lanes in the store)"}
     verb.add_action("collisions", summary, "--partitions", writes=False, takes=lanes)
@@ -486,12 +474,12 @@ def _workers_verb(verbs: Any) -> None:
     verb.add("[INSTANCE]", _POSITIONAL)
     verb.add("--lane NAME", "only workers that claim from this lane")
     _page_options(verb)
-    verb.add("--reason TEXT", _REASON, default="marked by an operator")
+    _note(verb, default="marked by an operator")
 
     verb.add_action("list", "list registered workers", "--lane", *_PAGE, writes=False)
     instance = {"INSTANCE": "the worker's instance id, as shown by 'workers list'"}
     verb.add_action(
-        "dead", "mark a worker as dead and revoke its leases", "--reason", writes=True, takes=instance
+        "dead", "mark a worker as dead and revoke its leases", "--because", writes=True, takes=instance
     )
 
 
@@ -499,16 +487,16 @@ def _declarations_verb(verbs: Any) -> None:
     summary = "inspect or delete the handler declarations that workers have published"
     verb = _verb_with_actions(verbs, "declarations", summary, "declarations:manage_declarations")
     verb.add("[KIND]", _POSITIONAL)
-    verb.add("--reason TEXT", _REASON, str, default="")
+    _note(verb)
 
-    # The list and show actions do not reject other actions' options. manage_declarations checks --reason
-    # itself, and accepts an empty reason with any action.
+    # The list and show actions do not reject other actions' options. manage_declarations checks --because
+    # itself, and accepts an empty note with any action.
     kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this execution kind"}
     verb.add_action("list", "list handler declarations", writes=False, takes=only_kind, strict=False)
     verb.add_action(
         "show", "show a kind's declarations with their schemas", writes=False, takes=kind, strict=False
     )
-    verb.add_action("delete", "delete a kind's declarations", "--reason", writes=True, takes=kind)
+    verb.add_action("delete", "delete a kind's declarations", "--because", writes=True, takes=kind)
 
 
 def _schedule_verb(verbs: Any) -> None:
@@ -530,12 +518,13 @@ def _schedule_verb(verbs: Any) -> None:
     verb.add("--every TIME", timing["--every"], values.duration_ms)
     verb.add("--overlap POLICY", timing["--overlap"], default="skip", shown="skip")
     verb.add("--catch-up POLICY", timing["--catch-up"], default="latest", shown="latest")
-    verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown=0)
+    verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown="0s")
     text = "remove only the override of this setting: when, overlap, catch_up or jitter_ms; repeatable"
     verb.add("--setting NAME...", text)
     submission_flags = _submission_options(verb, "schedule")
-    verb.add("--reason TEXT", _REASON, str, default="")
-    verb.add("--after INSTANT", "list only times after this one (ISO 8601 with a UTC offset)", shown="now")
+    _note(verb)
+    instant = "a date (from 00:00 in the schedule's time zone), or an ISO 8601 time with a UTC offset"
+    verb.add("--after INSTANT", f"list only times after this one: {instant}", shown="now")
     verb.add("--count N", "number of times to list", values.positive, default=5, shown=5)
 
     name = {"NAME": "the schedule's name"}
@@ -552,27 +541,27 @@ def _schedule_verb(verbs: Any) -> None:
         takes=name | {"KIND": _KIND, "[INPUT]": f"input of each execution: {_JSON} (default: null)"},
     )
     summary = "override a schedule's timing; omitted options stay unchanged"
-    verb.add_action("change", summary, "--reason", writes=True, takes=name | timing)
+    verb.add_action("change", summary, "--because", writes=True, takes=name | timing)
     summary = "restore a schedule's declared timing"
-    verb.add_action("remove-overrides", summary, "--setting", "--reason", writes=True, takes=name)
+    verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
     verb.add_action(
-        "pause", "stop a schedule from submitting executions", "--reason", writes=True, takes=name
+        "pause", "stop a schedule from submitting executions", "--because", writes=True, takes=name
     )
     verb.add_action(
         "resume",
         "resume a paused schedule, starting with its next scheduled time",
-        "--reason",
+        "--because",
         writes=True,
         takes=name,
     )
-    verb.add_action("trigger", "submit one execution of a schedule now", "--reason", writes=True, takes=name)
+    verb.add_action("trigger", "submit one execution of a schedule now", "--because", writes=True, takes=name)
     period = {
-        "START": "start of the period, as an ISO 8601 time with a UTC offset",
+        "START": f"start of the period: {instant}",
         "[END]": "end of the period, exclusive (default: now)",
     }
     summary = "run a schedule for a past period, skipping the times that have already run"
-    verb.add_action("backfill", summary, "--reason", writes=True, takes=name | period)
-    verb.add_action("delete", "delete a schedule", "--reason", writes=True, takes=name)
+    verb.add_action("backfill", summary, "--because", writes=True, takes=name | period)
+    verb.add_action("delete", "delete a schedule", "--because", writes=True, takes=name)
     verb.add_action(
         "next",
         "print the next times that match a cron expression, without connecting to a store",
@@ -594,7 +583,7 @@ def _keys_verb(verbs: Any) -> None:
         "how long tokens signed with the previous key stay valid",
         values.duration_ms,
         default=constants.DEFAULT_HMAC_GRACE_MS,
-        shown=f"{constants.DEFAULT_HMAC_GRACE_MS // 3_600_000}h",
+        shown=f"FF_WAITPOINT_HMAC_GRACE_MS, else {constants.DEFAULT_HMAC_GRACE_MS // 3_600_000}h",
     )
 
     verb.add_action("list", "list the signing keys, without their secrets", writes=False)
@@ -679,11 +668,30 @@ def _verb(
         name,
         help=summary,
         description=as_sentence(summary),
+        epilog=EPILOGS.get(name),
+        formatter_class=GuideFormatter,
         parser_class=parser_class,
         parents=[common_options()],
         allow_abbrev=False,
     )
     parser.set_defaults(implementation=f"flowfabric.cli.verbs.{implementation}", writes=writes)
+    return parser
+
+
+def _run_verb(
+    verbs: Any,
+    name: str,
+    summary: str,
+    implementation: str,
+    *,
+    writes: bool,
+    choice: KeyChoice,
+    is_alone: bool = True,
+) -> Parser:
+    """Declare a subcommand that is about one run; see ``RunParser.add_run``."""
+    parser = _verb(verbs, name, summary, implementation, writes=writes, parser_class=RunParser)
+    assert isinstance(parser, RunParser)
+    parser.add_run(choice, is_alone=is_alone)
     return parser
 
 
@@ -707,26 +715,17 @@ def _either(choices: Sequence[str]) -> str:
     return f"{', '.join(choices[:-1])} or {choices[-1]}"
 
 
-def _id(verb: Parser) -> None:
-    verb.add(
-        "ID",
-        "the execution's full id, as `list` and `show --key KEY` print it",
-        values.execution_id,
-        dest="execution_id",
-    )
-
-
 def _submission_options(verb: Parser, subject: Subject) -> list[str]:
     """Add the flags of a submission's options, and return them; ``verbs.submissions`` reads them."""
     converters: dict[Form, Any] = {
-        "number": int,
+        "number": values.whole,
         "duration": values.duration_ms,
         "tags": values.tag,
         "amounts": values.amount,
         "overlap": values.overlap,
     }
     for option, flag in flags_of(subject):
-        verb.add(flag.usage, flag.text, converters.get(option.form), shown=flag.shown)
+        verb.add(flag.usage, flag.text, converters.get(option.form), shown=flag.shown, formerly=flag.formerly)
     return [flag.name for _, flag in flags_of(subject)]
 
 
@@ -744,7 +743,6 @@ def _supervision_options(verb: Parser) -> None:
 
 def _process_options(verb: Parser) -> None:
     """Add the options that servers and workers share."""
-    verb.add("--config FILE", "TOML file of settings; flags and environment variables override it")
     text = f"log format: {_either(constants.LOG_FORMATS)}"
     verb.add("--log-format FORMAT", text, choices=constants.LOG_FORMATS, shown=constants.DEFAULT_LOG_FORMAT)
     text = f"minimum log level: {_either(constants.LOG_LEVELS)}"
@@ -756,29 +754,36 @@ def _process_options(verb: Parser) -> None:
     verb.add("--metrics-listen ADDRESS", text, shown="FF_METRICS_LISTEN_ADDR")
 
 
-def _filter_options(verb: Parser, *, by_reason: bool) -> None:
+def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     """Add the options that select executions; ``verbs.lists.filter_of`` reads them."""
     verb.add("--kind KIND", "only executions of this kind")
-    text = f"only executions in this state: {_either(constants.STATES)}"
-    verb.add("--state STATE", text, choices=constants.STATES)
+    text = (
+        "only runs in this state: waiting, delayed, rate-limited, waiting-for-others, running, suspended, "
+        "completed, failed, cancelled, expired, skipped, retrying or open"
+    )
+    verb.add("--state STATE", text, values.state, choices=(*constants.STATES, "open", "retrying"))
     verb.add("--lane NAME", "only executions in this lane")
-    verb.set_defaults(failure_reason=None)
-    if by_reason:
-        text = "only executions whose failure, retry or cancellation reason contains this text"
-        verb.add("--reason TEXT", text, dest="failure_reason")
-    verb.add("--tag KEY=VALUE...", "only executions with this tag; repeatable", values.tag)
+    text = "only runs whose failure, retry or cancellation reason contains this text"
+    verb.add("--failure TEXT", text, formerly=failure_formerly)
+    verb.add("--tag KEY=VALUE...", "only runs with this tag, such as customer=acme; repeatable", values.tag)
     verb.add(
         "--since TIME",
-        "only executions that ended (or, if unfinished, were submitted) since this time: "
-        "a duration such as 3d, or an ISO 8601 time with a UTC offset",
+        f"only executions that ended (or, if unfinished, were submitted) since this time: {_SINCE}",
         values.since,
     )
     verb.add("--key KEY", "only executions submitted with this idempotency key")
-    verb.add("--version N", "only executions that started with this handler version", values.whole)
+    text = "only runs that started with this handler version"
+    verb.add("--handler-version N", text, values.whole, formerly="--version")
     verb.add("--parent ID", "only the children of this execution", values.execution_id)
     verb.add("--schedule NAME", "only executions submitted by this schedule")
     verb.add("--open", "only unfinished executions")
     verb.add("--retrying", "only executions that are being retried after a failed attempt")
+
+
+def _note(verb: Parser, text: str = _NOTE, default: str | None = "") -> None:
+    """Add the option for an operator's note, which may be empty only where its default is."""
+    convert = str if default == "" else None
+    verb.add("--because TEXT", text, convert, default=default, dest="reason", formerly="--reason")
 
 
 def _correction(verb: Parser) -> None:
@@ -789,9 +794,14 @@ def _correction(verb: Parser) -> None:
     verb.add("--trust-journal", text)
 
 
-def _ids_or_filter(verb: Parser, *, by_reason: bool = False) -> None:
-    verb.add("[ID...]", "execution ids; omit them to use a filter", values.execution_id, dest="execution_ids")
-    _filter_options(verb, by_reason=by_reason)
+def _ids_or_filter(verb: Parser, *, failure_formerly: str = "") -> None:
+    verb.add(
+        "[ID...]",
+        "execution ids; omit them to use --key or another filter",
+        values.execution_id,
+        dest="execution_ids",
+    )
+    _filter_options(verb, failure_formerly=failure_formerly)
     verb.add("--yes", "act on all matching executions without asking for confirmation")
 
 
@@ -800,6 +810,7 @@ def _event_options(verb: Parser) -> None:
     verb.add("--follow", "print new events until interrupted; starts now unless --cursor is given")
     verb.add("--cursor CURSOR", "start after the event with this cursor")
     verb.add("--execution ID", "only events of this execution", values.execution_id)
+    verb.add_key("newest", "execution", "only events of the run with this idempotency key")
     verb.add("--everywhere", "print events of all namespaces, not only the current namespace")
 
 

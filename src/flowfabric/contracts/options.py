@@ -23,6 +23,8 @@ class Flag(NamedTuple):
     usage: str
     text: str
     shown: str | None = None
+    formerly: str = ""
+    """The flag of earlier releases, which stays accepted."""
 
     @property
     def name(self) -> str:
@@ -100,9 +102,10 @@ OPTIONS: Final = (
         "limits",
         "amounts",
         Flag(
-            "--limit NAME=NUMBER...",
+            "--max-usage NAME=NUMBER...",
             "maximum usage of the execution and its children, such as tokens=1000; repeatable",
             "the handler's limits",
+            formerly="--limit",
         ),
     ),
     _everywhere(
@@ -134,7 +137,7 @@ OPTIONS: Final = (
         "text",
         Flag(
             "--on-failure KIND",
-            "handler to submit if the execution ends without success",
+            "handler to submit if the run ends without success, for example to send an alert",
             "the handler's hook",
         ),
     ),

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from flowfabric.cli.output import iso_times, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.cli.unknown_names import warn_of_unmatched
+from flowfabric.cli.words import plain
+from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
-from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.states import state_word
 from flowfabric.contracts.wire import to_wire
+from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -31,12 +37,14 @@ async def list_executions(arguments: Namespace) -> int:
             rows += page.executions
             if (cursor := page.next_cursor) is None:
                 break
+        if not rows:
+            await warn_of_unmatched(engine, arguments.namespace, selection)
     page = ListExecutionsResult(executions=tuple(rows), total_returned=len(rows), next_cursor=cursor)
     documents = [to_wire(row) | iso_times(row, "changed_at", "started_at", "ended_at") for row in rows]
     cells = [
         [
             entry.execution_id,
-            entry.public_state,
+            plain(entry.public_state),
             entry.execution_kind,
             entry.lane_id,
             str(entry.priority),
@@ -52,17 +60,35 @@ async def list_executions(arguments: Namespace) -> int:
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:
     """Build an execution filter from the command line's filter options."""
-    return ExecutionFilter(
+    selection = ExecutionFilter(
         kind=arguments.kind,
-        state=None if arguments.state is None else PublicState(arguments.state),
         lane=arguments.lane,
-        reason=arguments.failure_reason,
+        reason=arguments.failure,
         tags=dict(arguments.tag),
         since=arguments.since,
         schedule=arguments.schedule,
-        version=arguments.version,
+        version=arguments.handler_version,
         parent_id=arguments.parent,
         idempotency_key=arguments.key,
         open=arguments.open,
         retrying=arguments.retrying,
     )
+    return selection if arguments.state is None else replace(selection, **state_condition(arguments.state))
+
+
+def shown_filter(selection: ExecutionFilter) -> str:
+    """Format a filter whose times are resolved as the options that list the same runs."""
+    options = [
+        ("--kind", selection.kind),
+        ("--state", selection.state and state_word(selection.state)),
+        ("--lane", selection.lane),
+        ("--failure", selection.reason),
+        *(("--tag", f"{key}={value}") for key, value in selection.tags.items()),
+        ("--since", None if selection.since is None else shown_time(int(selection.since))),
+        ("--key", selection.idempotency_key),
+        ("--handler-version", selection.version),
+        ("--parent", selection.parent_id),
+        ("--schedule", selection.schedule),
+    ]
+    words = [word for flag, value in options if value is not None for word in (flag, str(value))]
+    return shlex.join(words + ["--open"] * selection.open + ["--retrying"] * selection.retrying)

@@ -8,7 +8,6 @@ wrong.
 from __future__ import annotations
 
 import json
-from argparse import ArgumentTypeError
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.cli import values
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import print_each, print_note, print_result, printable, table
 from flowfabric.cli.session import execute, open_engine, run, user_name
+from flowfabric.cli.unknown_names import warn_of_unknown
 from flowfabric.cli.values import json_payload
 from flowfabric.client.approvals import open_approvals
 from flowfabric.client.runs import Run
@@ -27,7 +26,6 @@ from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs
-from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.signals import (
     DeliverApprovalSignalArgs,
     DeliverSignalArgs,
@@ -39,6 +37,7 @@ from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWait
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server
+from flowfabric.util.json_text import parse_exact
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -61,7 +60,7 @@ EFFECTS: Final = {
 def approve(arguments: Namespace) -> int:
     """Run ``flowfabric approve`` or ``refuse``."""
     payload = json_payload(arguments.payload, "the payload")
-    fields = msgspec.json.decode(payload)
+    fields = parse_exact(payload)
     if isinstance(fields, dict):
         fields = {"approved": arguments.approved, **fields}
         if fields["approved"] and not arguments.approved:
@@ -104,23 +103,15 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
 
 async def send_signal(arguments: Namespace) -> int:
     """Run ``flowfabric signal``."""
-    if (arguments.key is None) == (arguments.name is None):
-        raise UsageError(
-            "specify one execution and a signal name. Usage: signal ID NAME, or signal --key KEY NAME."
-        )
     if arguments.token is not None and arguments.waitpoint is None:
         raise UsageError(
             "--token needs --waitpoint, because a token does not identify its waitpoint. Add --waitpoint ID."
         )
     payload = None if arguments.payload is None else json_payload(arguments.payload, "the payload")
-    try:
-        execution_id = None if arguments.key else values.execution_id(arguments.execution_id)
-    except ArgumentTypeError as error:
-        raise UsageError(f"{error}. If this is an idempotency key, pass it with --key.") from error
     fields: dict[str, Any] = {
         "signal_id": new_signal_id(),
-        # With --key, the signal's name is the first positional argument, which is parsed as execution_id.
-        "signal_name": arguments.name or arguments.execution_id,
+        "execution_id": arguments.execution_id,
+        "signal_name": arguments.name,
         "signal_category": "",
         "source_type": "operator" if arguments.token is None else "external",
         "source_identity": arguments.identity or user_name(),
@@ -129,20 +120,32 @@ async def send_signal(arguments: Namespace) -> int:
         "idempotency_key": arguments.idempotency_key,
     }
     async with open_engine(arguments) as engine:
-        fields["execution_id"] = execution_id or await engine.execute(
-            FindRunArgs(namespace=arguments.namespace, idempotency_key=arguments.key)
-        )
         if arguments.waitpoint is None:
             outcome = await engine.execute(SendSignalArgs(**fields))
+            await _warn_if_not_awaited(engine, arguments, outcome)
         else:
             if arguments.token is None:
-                waitpoint_token = await read_token(engine, fields["execution_id"], arguments.waitpoint)
+                waitpoint_token = await read_token(engine, arguments.execution_id, arguments.waitpoint)
             else:
                 waitpoint_token = WaitpointToken(arguments.token)
             outcome = await engine.execute(
                 DeliverSignalArgs(**fields, waitpoint_id=arguments.waitpoint, waitpoint_token=waitpoint_token)
             )
     return _report(arguments, outcome)
+
+
+async def _warn_if_not_awaited(engine: AnyEngine, arguments: Namespace, outcome: DeliverSignalResult) -> None:
+    """Say so if a signal was buffered although its run waits for signals with other names."""
+    if (
+        isinstance(outcome, SignalDuplicate)
+        or outcome.effect is not SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT
+    ):
+        return
+    # A token may be allowed to send signals, but not to read.
+    with suppress(errors.FlowFabricError):
+        page = await engine.execute(ListPendingWaitpointsArgs(execution_id=arguments.execution_id))
+        if awaited := {name for entry in page.entries for name in entry.required_signal_names}:
+            warn_of_unknown([arguments.name], awaited, "the run is waiting, but not for the signal")
 
 
 async def token(arguments: Namespace) -> int:
@@ -162,6 +165,8 @@ async def token(arguments: Namespace) -> int:
 
 async def link(arguments: Namespace) -> int:
     """Run ``flowfabric link``."""
+    server_url = arguments.url if is_server(arguments.url) else None
+    public_url = arguments.public_url or arguments.settings.value("public_url") or server_url
     async with open_engine(arguments) as engine:
         handle = Run[object](lambda: engine, arguments.execution_id, arguments.namespace)
         with invalid_as_usage():
@@ -170,7 +175,7 @@ async def link(arguments: Namespace) -> int:
                 question=arguments.question,
                 choices=dict(arguments.choices),
                 person=arguments.person,
-                public_url=arguments.public_url or (arguments.url if is_server(arguments.url) else None),
+                public_url=public_url,
             )
     return print_result(arguments, {"execution_id": arguments.execution_id, "link": url}, url)
 
@@ -197,7 +202,7 @@ async def find_waitpoint(
             name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
         }
         raise errors.WaitpointNotFound(
-            "The execution is not waiting for that signal. "
+            f"The execution is not waiting for the signal {signal_name!r}. "
             f"It waits for {', '.join(map(repr, sorted(names)))}. "
             "Use one of these names (with `approve` or `refuse`, pass it as --signal)."
             if names
