@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from flowfabric.contracts.events import Family
+from flowfabric.contracts.events import Family, HistoryEvent
 
-__all__ = ["UNTRIMMED_FAMILIES", "Event", "Family", "StoredEvent"]
+__all__ = ["UNTRIMMED_FAMILIES", "Event", "Family", "StoredEvent", "is_part_of_bulk"]
 
 UNTRIMMED_FAMILIES: Final = frozenset({Family.OPERATOR})
 """The event families that ordinary log trimming skips, because they have their own longer retention.
@@ -41,3 +41,8 @@ class StoredEvent(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     sequence: int
     event: Event
+
+
+def is_part_of_bulk(event: Event | HistoryEvent) -> bool:
+    """Return whether an event records what a bulk action has done to one execution."""
+    return event.family is Family.OPERATOR and bool(event.execution_id) and "bulk_id" in event.data

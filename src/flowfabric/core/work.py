@@ -40,6 +40,8 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A random number in [0, 1), generated with the envelope so that rules stay pure."""
     backend: BackendTag = BackendTag.MEMORY
     """The kind of store in use. Rules encode this value in the lease handles that they return to workers."""
+    bulk_id: str = ""
+    """The bulk action that sends the command, if any. Only the engine sets it."""
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -116,6 +116,7 @@ async def _do_round(engine: Context, bulk: Bulk) -> bool:
     """Run a round, or finish an interrupted one. Return whether another round can follow immediately."""
     request, progress, revision = bulk.request, bulk.progress, bulk.revision
     envelope = engine.envelope(f"bulk-{request.bulk_id}", bulk.namespace, bulk.started_by)
+    envelope = replace(envelope, bulk_id=request.bulk_id)
 
     async def save() -> bool:
         is_done = not progress.batch and progress.passes >= _passes(request.act)

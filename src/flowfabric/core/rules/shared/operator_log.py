@@ -34,7 +34,8 @@ def log_action(
     """Log an operator action on an execution, a flow or a namespace ("" for all namespaces).
 
     ``name`` is in the past tense. ``details`` holds ``old``, ``new``, ``reason`` and any fields that identify
-    the target. Values that are None or empty are omitted.
+    the target. Values that are None or empty are omitted. If the command is part of a bulk action, the entry
+    has its ``bulk_id``.
     """
     subject = execution if execution is not None else flow
     event_namespace = namespace if subject is None else subject.namespace
@@ -42,7 +43,7 @@ def log_action(
     # str() converts enum members to plain strings, because stores cannot encode enums.
     fields = {
         key: str(value) if isinstance(value, str) else value
-        for key, value in details.items()
+        for key, value in {"bulk_id": work.envelope.bulk_id, **details}.items()
         if value not in (None, "")
     }
     work.publish(
