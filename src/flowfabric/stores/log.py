@@ -3,7 +3,8 @@
 Each event has its own sequence number, and an entry is stored under the number of its last event. A cursor is
 therefore always an event's number, and an event written in the old storage format 1 is a valid entry with one
 event. An index lists the entries of each *topic*: an execution, an event family, or a family within one
-namespace.
+namespace. The events of a bulk action's executions have topics of their own, so that reading the other
+operator actions does not pass over them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.events import UNTRIMMED_FAMILIES, Event, Family, StoredEvent
+from flowfabric.core.events import UNTRIMMED_FAMILIES, Event, Family, StoredEvent, is_part_of_bulk
 from flowfabric.stores.keys import stored_name
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ ENTRIES_MAX: Final = 128
 TOPICS_MAX: Final = 64
 """The maximum number of executions whose log entries one read asks for."""
 TRIMMED_AT_ONCE: Final = 1_000
+BULK: Final = "bulk"
+"""The topic that replaces ``operator`` for the events of a bulk action's executions."""
 
 _ZLIB: Final = b"\x78"
 """The first byte of zlib data. No msgpack array or map starts with this byte."""
@@ -75,8 +78,24 @@ def topics_of(events: Sequence[Event | None]) -> set[str]:
     """Return the topics under which an entry with these events is indexed."""
     topics = set(map(stored_name, {event.execution_id for event in events if event}))
     for family, namespace in {(event.family, event.namespace) for event in events if event}:
-        topics |= {family.value, f"{family.value}:{namespace}"}
+        names = {family.value} if family is not Family.OPERATOR else _operator_topics(events, namespace)
+        for name in names:
+            topics |= {name, f"{name}:{namespace}"}
     return topics
+
+
+def _operator_topics(events: Sequence[Event | None], namespace: str) -> set[str]:
+    return {
+        BULK if is_part_of_bulk(event) else event.family.value
+        for event in events
+        if event and event.family is Family.OPERATOR and event.namespace == namespace
+    }
+
+
+def _family_topics(families: Collection[Family], namespace: str | None = None) -> list[str]:
+    """Return the topics that together list all entries with events of these families."""
+    names = [family.value for family in families] + [BULK] * (Family.OPERATOR in families)
+    return names if namespace is None else [f"{name}:{namespace}" for name in names]
 
 
 def unpack(data: bytes) -> list[Event | None]:
@@ -130,10 +149,8 @@ class PackedLog(ABC):
         topics: list[str] | None = None
         if execution_id is not None:
             topics = [stored_name(execution_id)]
-        elif namespace is not None:
-            topics = [f"{family.value}:{namespace}" for family in wanted]
-        elif families is not None:
-            topics = [family.value for family in wanted]
+        elif namespace is not None or families is not None:
+            topics = _family_topics(wanted, namespace)
         matches: list[StoredEvent] = []
         read, size = 0, min(limit, FIRST_ENTRIES)
         while wanted:
@@ -162,6 +179,47 @@ class PackedLog(ABC):
             size = min((limit - len(matches)) * read // max(len(matches), 1) + 1, ENTRIES_MAX)
         return matches
 
+    async def read_operator_log(self, before: int, *, namespace: str | None, limit: int) -> list[StoredEvent]:
+        """Return the latest operator events before a sequence number, newest first; see ``Store``."""
+        topics = [Family.OPERATOR.value if namespace is None else f"{Family.OPERATOR.value}:{namespace}"]
+        matches: list[StoredEvent] = []
+        # An entry has the number of its last event, so the next entry may begin before `before`.
+        entries, end = await self.read_entries(topics, before - 1, 1), before
+        while True:
+            for last, data in reversed(entries):
+                matches += [
+                    StoredEvent(sequence=last - offset, event=event)
+                    for offset, event in enumerate(reversed(unpack(data)))
+                    if event is not None
+                    and last - offset < before
+                    and event.family is Family.OPERATOR
+                    and namespace in (None, event.namespace)
+                    and not is_part_of_bulk(event)
+                ]
+                if len(matches) >= limit:
+                    return matches[:limit]
+            if end <= 1:
+                return matches
+            entries, end = await self._last_entries(topics, end, limit - len(matches))
+
+    async def _last_entries(
+        self, topics: list[str], end: int, count: int
+    ) -> tuple[list[tuple[int, bytes]], int]:
+        """Return at least the last ``count`` entries before ``end``, and the end of the remaining entries.
+
+        Entries can only be read forwards, so this bisects the sequence numbers.
+        """
+        found: list[tuple[int, bytes]] = []
+        floor = after = 0
+        while len(found) < count and end - 1 > floor:
+            page = [entry for entry in await self.read_entries(topics, after, count + 1) if entry[0] < end]
+            if len(page) > count:
+                floor = page[0][0]
+            else:
+                found, end = page + found, after + 1
+            after = (floor + end - 1) // 2
+        return found, end
+
     async def trim_events(self, upto: int, *, sparing: frozenset[Family] = frozenset()) -> None:
         upto = min(upto, await self.last_event())
         while (trimmed := await self.trimmed_events()) < upto:
@@ -174,7 +232,7 @@ class PackedLog(ABC):
     async def forget_events(self, family: Family, upto: int) -> None:
         while True:
             trimmed = await self.trimmed_events()
-            entries = await self.read_entries([family.value], 0, ENTRIES_MAX)
+            entries = await self.read_entries(_family_topics([family]), 0, ENTRIES_MAX)
             if not (
                 rewrites := await self._trim_rewrites(entries, set(Family) - {family}, 0, min(upto, trimmed))
             ):
@@ -216,12 +274,12 @@ class PackedLog(ABC):
                 # Leave the corrupt entry in place if it holds events of a family that is exempt from
                 # trimming. Readers of that family must get the corruption error instead of silently missing
                 # events.
-                topics = [family.value for family in sparing if family in UNTRIMMED_FAMILIES]
+                topics = _family_topics(UNTRIMMED_FAMILIES.intersection(sparing))
                 spared = await self.read_entries(topics, last - 1, 1) if topics else []
                 if last <= upto and not (spared and spared[0][0] == last):
                     # Empty the entry instead of deleting it: the index still lists it under topics that
                     # can no longer be determined.
-                    rewrites.append(Rewrite(last, _pack([]), {family.value for family in Family}, data))
+                    rewrites.append(Rewrite(last, _pack([]), set(_family_topics(list(Family))), data))
             else:
                 kept = [
                     None if event and after < sequence <= upto and event.family not in sparing else event
