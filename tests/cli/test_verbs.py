@@ -486,11 +486,11 @@ def test_log_prints_operator_actions_with_their_actor(shell: Shell, monkeypatch:
     shell.run("cancel", execution_id)
     lines = [line.split("  ")[1:] for line in shell.out("log").splitlines()]
     assert [line[:2] for line in lines] == [
-        ["operator paused", execution_id],
         ["operator cancelled", execution_id],
+        ["operator paused", execution_id],
     ]
     assert all("actor=ana" in line[2] for line in lines)
-    assert "reason=wait for the fix" in lines[0][2]
+    assert "reason=wait for the fix" in lines[1][2]
     assert shell.out("log", "--namespace", "other") == ""
 
 

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
+from flowfabric.contracts.bulk import BulkState
 from flowfabric.contracts.ids import (
     Amount,
     AttemptId,
@@ -217,5 +218,42 @@ class ListEventsArgs(Command[EventHistory]):
 
     execution_id: ExecutionId
     families: Annotated[frozenset[Family], Meta(min_length=1)] = frozenset(Family)
+    cursor: EventCursor | None = None
+    limit: EventsLimit = _PAGE
+
+
+class BulkResult(Value):
+    """A bulk action's state, and the numbers of runs that it has changed and that have refused it."""
+
+    state: BulkState
+    done: Amount
+    refused: Amount
+
+
+class OperatorAction(Value):
+    """An entry of the operator log."""
+
+    event: HistoryEvent
+    execution_kind: str = ""
+    """The kind of the run that was acted on. Empty if there is none, or if it is no longer retained."""
+    bulk: BulkResult | None = None
+    """The result of the bulk action that the event has started. It is kept for a week after the end."""
+
+
+class OperatorLogPage(Value):
+    """A page of the operator log, newest first."""
+
+    actions: tuple[OperatorAction, ...]
+    next_cursor: EventCursor | None
+    """The cursor for the next, older page, or None on the last page."""
+
+
+class ReadOperatorLogArgs(Command[OperatorLogPage]):
+    """Read the operator log, newest first. A bulk action is one entry, however many runs it has changed."""
+
+    execution_id: ExecutionId | None = None
+    """If set, return only the actions on this run, including its part in bulk actions."""
+    after: EventCursor = FROM_START
+    """If set, return only the actions after the event with this cursor."""
     cursor: EventCursor | None = None
     limit: EventsLimit = _PAGE

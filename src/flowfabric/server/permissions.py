@@ -111,6 +111,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "read_logs",
         "read_notes",
         "read_next_claim",
+        "read_operator_log",
         "read_parent_results",
         "read_quota_policy_limits",
         "read_run",

@@ -19,11 +19,14 @@ from flowfabric.contracts.events import (
     Family,
     HistoryEvent,
     LeaseEvent,
+    OperatorAction,
+    ReadOperatorLogArgs,
     SignalEvent,
     TagEvent,
     TailEventsArgs,
     family_of,
 )
+from flowfabric.core.events import is_part_of_bulk
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
 
@@ -39,13 +42,33 @@ RETRY_DELAY_S: Final = 1.0
 
 
 async def log(arguments: Namespace) -> int:
-    """Run ``flowfabric log``, which is ``flowfabric events`` showing only the actions of operators."""
+    """Run ``flowfabric log``.
+
+    The text is for people: newest first, with one line for a bulk action. ``--json`` is for programs, and
+    prints every operator event in commit order, like ``flowfabric events``.
+    """
     arguments.family, arguments.tag = (Family.OPERATOR,), None
-    return await events(arguments)
+    if arguments.json or arguments.follow:
+        return await events(arguments, folds_bulks=not (arguments.json or arguments.execution))
+    command = ReadOperatorLogArgs(execution_id=arguments.execution, after=arguments.cursor or FROM_START)
+    async with open_engine(arguments, everywhere=arguments.everywhere) as engine:
+        # Read the end of the log first, so that continuing from it misses no action.
+        end = await engine.execute(TailEventsArgs(families=frozenset(arguments.family), limit=1))
+        while True:
+            page = await engine.execute(command)
+            print_each(arguments, (), *map(_action_line, page.actions))
+            if page.next_cursor is None:
+                return print_each(arguments, (), note=f"for later actions, add --cursor {end.next_cursor}")
+            command = msgspec.structs.replace(command, cursor=page.next_cursor)
 
 
-async def events(arguments: Namespace) -> int:
-    """Run ``flowfabric events``."""
+def _action_line(action: OperatorAction) -> str:
+    result = {} if action.bulk is None else msgspec.to_builtins(action.bulk)
+    return event_line(msgspec.structs.replace(action.event, data=action.event.data | result))
+
+
+async def events(arguments: Namespace, *, folds_bulks: bool = False) -> int:
+    """Run ``flowfabric events``. With ``folds_bulks``, following skips the runs of bulk actions."""
     try:
         families = frozenset(map(Family, arguments.family or Family))
     except ValueError as error:
@@ -55,7 +78,8 @@ async def events(arguments: Namespace) -> int:
         if arguments.follow:
             feed = engine.subscribe(*families, after=arguments.cursor or FROM_NOW, **filters)
             while (event := await next_event(feed)) is not None:
-                print_result(arguments, event, event_line(event))
+                if not (folds_bulks and isinstance(event, HistoryEvent) and is_part_of_bulk(event)):
+                    print_result(arguments, event, event_line(event))
             return OK
         previous, cursor = "", arguments.cursor or FROM_START
         while cursor != previous:  # The cursor stops advancing at the end of the event log.

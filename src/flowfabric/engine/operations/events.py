@@ -193,7 +193,7 @@ async def tail_events(engine: Context, args: TailEventsArgs, envelope: Envelope)
     loop, store, spared = asyncio.get_running_loop(), engine.store, args.families <= UNTRIMMED_FAMILIES
     deadline = loop.time() + args.block_ms / 1_000
     with engine.notifier.subscribe(*_topics(args, envelope.namespace)) as changes:
-        position = await _position_of(engine, args.after, envelope, spared=spared)
+        position = await position_of(engine, args.after, envelope, spared=spared)
         while True:
             end = await store.last_event()
             page = await store.read_events(
@@ -228,7 +228,7 @@ def _topics(args: TailEventsArgs, namespace: str | None) -> list[str]:
     return [feed_topic(family, namespace) for family in args.families]
 
 
-async def _position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
+async def position_of(engine: Context, cursor: str, envelope: Envelope, *, spared: bool) -> int:
     """Return the position in the event log that a cursor stands for.
 
     ``spared`` is true if the reader requests only event families that are kept when the log is trimmed. Such

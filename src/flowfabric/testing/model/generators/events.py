@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from flowfabric import errors
-from flowfabric.contracts.events import FROM_NOW, FROM_START, Family, ListEventsArgs, TailEventsArgs
+from flowfabric.contracts.events import (
+    FROM_NOW,
+    FROM_START,
+    Family,
+    ListEventsArgs,
+    ReadOperatorLogArgs,
+    TailEventsArgs,
+)
 from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.engine.operations.cursors import format_event_cursor
@@ -19,6 +26,13 @@ def list_events(draw: Draw) -> ListEventsArgs:
     return ListEventsArgs(
         execution_id=draw.execution().execution_id, cursor=cursor, limit=draw.pick((1, 100))
     )
+
+
+@generator(ReadOperatorLogArgs)
+def read_operator_log(draw: Draw) -> ReadOperatorLogArgs:
+    """Read the whole operator log, or the actions on one execution."""
+    execution_id = draw.execution().execution_id if draw.chance(0.3) else None
+    return ReadOperatorLogArgs(execution_id=execution_id, limit=draw.pick((1, 3, 100)))
 
 
 @generator(TailEventsArgs)
