@@ -1,0 +1,73 @@
+"""The page of the operator log: who did what, newest first."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from flowfabric.contracts.events import HistoryEvent, OperatorLogPage, ReadOperatorLogArgs
+from flowfabric.contracts.ids import parse_any_execution_id
+from flowfabric.core.instants import shown_time
+from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Context, page
+
+ACTIONS_SHOWN: Final = 50
+_NOT_DETAILS: Final = frozenset({
+    "act", "actor", "budget_id", "bulk_id", "filter", "fork_id", "lane_id", "lease_epoch", "lease_id", "name",
+    "new", "old", "quota_policy_id", "reason", "request", "schedule", "source", "waitpoint_id",
+})  # fmt: skip
+"""The fields of an entry that have their own place in its row, or that only programs need."""
+_FLAGS: Final[dict[tuple[str, object], str]] = {
+    ("keeps_journal", 0): "from the first step",
+    ("keeps_journal", 1): "from where it stopped",
+    ("trusts_journal", 1): "unchecked",
+    ("replaces_input", 1): "with a new input",
+}
+
+
+async def _read_log(request: PageRequest) -> OperatorLogPage:
+    run = (request.query("execution") or "").strip()
+    fields = {"execution_id": parse_any_execution_id(run) if run else None, "cursor": request.query("cursor")}
+    return await request.read(convert_fields(ReadOperatorLogArgs, {**fields, "limit": ACTIONS_SHOWN}))
+
+
+@page("log", "operator_log", "read_operator_log", probe=_read_log, query=("execution", "cursor"))
+async def operator_log(request: PageRequest) -> Context:
+    """Show a page of all operator actions, or of those on the run in ``execution``."""
+    log = await _read_log(request)
+    return {
+        "rows": [(action, _details(action.event)) for action in log.actions],
+        "next_cursor": log.next_cursor,
+        "live": {"execution": request.query("execution"), "cursor": request.query("cursor")},
+    }
+
+
+def _details(event: HistoryEvent) -> list[str]:
+    """Return an action's filter, its old and new value, and its remaining fields, each as a few words."""
+    data, details = event.data, []
+    if "filter" in data:
+        details += _conditions(str(data["filter"]))
+    if "old" in data and "new" in data:
+        details.append(f"{data['old']} → {data['new']}")
+    elif "old" in data or "new" in data:
+        details.append(f"was {data['old']}" if "old" in data else str(data["new"]))
+    return details + [
+        _FLAGS.get((name, value), f"{name.replace('_', ' ')}: {value}")
+        for name, value in data.items()
+        if name not in _NOT_DETAILS
+    ]
+
+
+def _conditions(stored: str) -> list[str]:
+    # Masking a secret for a reader can leave a text that is no longer JSON.
+    with suppress(msgspec.DecodeError):
+        fields = msgspec.json.decode(stored, type=dict[str, Any])
+        tags = [f"tag: {key}={value}" for key, value in fields.pop("tags", {}).items()]
+        fields |= {name: shown_time(fields[name]) for name in ("since", "changed_after") if name in fields}
+        return [*(f"{name.replace('_', ' ')}: {value}" for name, value in fields.items()), *tags] or [
+            "no filter"
+        ]
+    return [stored]
