@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.ids import AttemptIndex, ExecutionId, LeaseFence, Name, Namespace
+from flowfabric.contracts.ids import AttemptIndex, ExecutionId, LeaseFence, Name, Namespace, Text
+from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult
 
 
 class LockRequested(Value):
@@ -42,3 +47,41 @@ class ReadLockArgs(Command[LockInfo]):
 
     namespace: Namespace
     lock: Name
+
+
+class LockSummary(Value):
+    """A lock that has a holder or a state, as shown in lists."""
+
+    namespace: Namespace
+    name: Name
+    holder: ExecutionSummary | None
+    waiting: int
+    """The number of runs that are due and wait for the lock."""
+    has_state: bool
+
+
+class LocksPage(Value):
+    """A page of locks: first those with a queue, then the other held ones, then the rest, each by name."""
+
+    locks: tuple[LockSummary, ...]
+    next_cursor: str | None = None
+
+
+class ListLocksArgs(Command[LocksPage]):
+    """List the locks that have a holder or a state.
+
+    A lock that was last used under store format 3 or earlier is listed only if ``name`` is given.
+    """
+
+    name: Name | None = None
+    """If set, return the lock of this name in each of the caller's namespaces."""
+    cursor: Text | None = None
+    limit: Annotated[int, Meta(ge=1, le=100)] = 50
+
+
+class ListLockQueueArgs(Command[ListExecutionsResult]):
+    """List a lock's holder, and then the first ``limit`` waiting runs in the order of the queue."""
+
+    namespace: Namespace
+    lock: Name
+    limit: Annotated[int, Meta(ge=1, le=100)] = 25

@@ -113,6 +113,8 @@ JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
 LOCKED: Final = "locked"
 """The index of unfinished executions that have a lock, by lock and kind; see ``locked_scope``."""
+LOCKS: Final = "locks"
+"""The index of each namespace's locks by name: first those with a queue, then the held ones, then the rest."""
 WAITERS: Final = "waiters"
 """The index of executions that await another execution or have yet to read its result.
 
@@ -227,6 +229,7 @@ NAMES: Final = PRIMARY | {
     JOURNAL,
     CHILDREN,
     LOCKED,
+    LOCKS,
     WAITERS,
     ATTACHED,
     WAITING,
@@ -409,6 +412,15 @@ def lock_row(record: Record | None) -> IndexRow | None:
 
 def _lock_rows(record: Record) -> set[IndexRow]:
     return set() if (row := lock_row(record)) is None else {row}
+
+
+def _listed_lock_rows(lock: Lock) -> set[IndexRow]:
+    rows = _lock_rows(lock)
+    if lock.indexed:
+        # The queue's length is not part of the row, so that joining a queue rewrites no row.
+        rank = 0 if lock.waiting else 1 if lock.holder else 2
+        rows.add((LOCKS, lock.namespace, rank, f"{lock.name} {lock.identity}"))
+    return rows
 
 
 def timers_of(execution: Execution) -> list[tuple[int, str]]:
@@ -769,7 +781,7 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     QuotaPolicy: _quota_rows,
     Admission: _admission_rows,
     PendingRelease: _pending_release_rows,
-    Lock: _lock_rows,
+    Lock: _listed_lock_rows,
     LockRelease: _lock_rows,
     FlowProgress: _progress_rows,
     KindDeclarations: _declaration_rows,

@@ -847,7 +847,7 @@ def owner_key(row: IndexRow) -> Key:
     execution id, and the execution record refers to the suspension.
     """
     index, scope, _, member = row
-    if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS):
+    if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS, indexes.LOCKS):
         member = member.rpartition(" ")[2]
     if index == indexes.DUE_LOCK:
         kind, ticket, lock_id = member.split(" ")
@@ -886,6 +886,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_PENDING_RELEASE: PendingRelease,
     indexes.DECLARATIONS: KindDeclarations,
     indexes.LANES: Lane,
+    indexes.LOCKS: Lock,
     indexes.FLOWS: Flow,
     indexes.FLOW_RETENTION: FlowProgress,
     indexes.SCHEDULES: Schedule,

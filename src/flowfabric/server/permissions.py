@@ -83,6 +83,8 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "list_flows",
         "list_kinds",
         "list_lanes",
+        "list_lock_queue",
+        "list_locks",
         "list_pending_waitpoints",
         "list_recent_flows",
         "list_quota_keys",

@@ -103,6 +103,8 @@ class Lock(Record):
     """A digest of the state, or an empty string if there is none."""
     granting_at: int | None = None
     """The time at which the holder was chosen, until its execution is known to have been unblocked."""
+    indexed: bool = False
+    """Whether the ``locks`` index lists the lock. It is false until a lock of an earlier release is used."""
 
     @property
     def identity(self) -> str:

@@ -139,6 +139,7 @@ def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int
     if lock is None:
         work.add(lock := Lock(namespace=execution.namespace, name=execution.lock.name))
     lock = work.edit(lock)
+    lock.indexed = True
     if not lock.holder:
         lock.holder, lock.granting_at = ticket, work.now
         return
@@ -184,6 +185,7 @@ def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
         elif stored is not None:
             work.remove(stored)
         lock.revision = release.revision or ""
+    lock.indexed = True
     first = _waiter(work, lock, lock.first)
     lock.holder, lock.granting_at = ("", None) if first is None else (first.ticket, work.now)
     if first is not None:

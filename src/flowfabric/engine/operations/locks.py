@@ -6,21 +6,40 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.contracts.locks import LockInfo, ReadLockArgs
+from flowfabric.contracts.locks import (
+    ListLockQueueArgs,
+    ListLocksArgs,
+    LockInfo,
+    LocksPage,
+    LockSummary,
+    ReadLockArgs,
+)
+from flowfabric.contracts.reads import ListExecutionsResult
+from flowfabric.core import indexes
 from flowfabric.core.records import (
     ChildGroup,
     Execution,
     Lock,
     LockRelease,
     LockState,
+    LockWaiter,
     execution_of_ticket,
     key_for,
     lock_identity,
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import LockPhase
-from flowfabric.engine.operations.lists import load_all, load_one, load_records
+from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
+from flowfabric.engine.operations.lists import (
+    load_all,
+    load_executions,
+    load_one,
+    load_records,
+    merged,
+    namespaces_in,
+)
 from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.operations.search import summarize
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -41,10 +60,7 @@ async def read_lock(engine: Context, args: ReadLockArgs, envelope: Envelope) -> 
     Raises:
         InvalidInput: the namespace is not the caller's.
     """
-    if envelope.namespace not in (None, args.namespace):
-        raise errors.InvalidInput(
-            field="namespace", value=args.namespace, rule=f"must be {envelope.namespace!r}"
-        )
+    _require_namespace(args.namespace, envelope)
     store, identity = engine.store, lock_identity(args.namespace, args.lock)
     keys = [key_for(Lock, identity), key_for(LockState, identity)]
     lock, state = await load_records(store, keys)
@@ -68,6 +84,67 @@ async def read_lock(engine: Context, args: ReadLockArgs, envelope: Envelope) -> 
         state_encoding=state.encoding if isinstance(state, LockState) else None,
         state_revision=lock.revision if revision is None else revision,
     )
+
+
+@operation(ListLocksArgs)
+async def list_locks(engine: Context, args: ListLocksArgs, envelope: Envelope) -> LocksPage:
+    """Return a page of locks with their holders."""
+    namespaces, next_cursor = await namespaces_in(engine, indexes.LOCKS, envelope.namespace), None
+    if args.name is None:
+        read = merged(engine, [(indexes.LOCKS, namespace) for namespace in namespaces])
+        rows = await read(parse_cursor(args.cursor), args.limit + 1)
+        identities = [member.rpartition(" ")[2] for _, member in rows[: args.limit]]
+        next_cursor = format_cursor(rows[args.limit - 1]) if len(rows) > args.limit else None
+    else:
+        namespaces += await namespaces_in(engine, indexes.CREATED, envelope.namespace)
+        identities = [lock_identity(namespace, args.name) for namespace in sorted(set(namespaces))]
+    locks = await load_all(engine.store, Lock, identities)
+    ids = [execution_of_ticket(lock.holder) for lock in locks if lock.holder]
+    holders = await summarize(
+        engine, await load_executions(engine, ids, envelope.namespace), with_input=False
+    )
+    by_id = {(holder.namespace, holder.execution_id): holder for holder in holders}
+    summaries = (
+        LockSummary(
+            namespace=lock.namespace,
+            name=lock.name,
+            holder=by_id.get((lock.namespace, execution_of_ticket(lock.holder))),
+            waiting=lock.waiting,
+            has_state=bool(lock.revision),
+        )
+        for lock in locks
+    )
+    return LocksPage(locks=tuple(summaries), next_cursor=next_cursor)
+
+
+@operation(ListLockQueueArgs)
+async def list_lock_queue(
+    engine: Context, args: ListLockQueueArgs, envelope: Envelope
+) -> ListExecutionsResult:
+    """Return a lock's holder and its first waiters. A waiter that leaves during the read ends the list early.
+
+    Raises:
+        InvalidInput: the namespace is not the caller's.
+    """
+    _require_namespace(args.namespace, envelope)
+    lock = await load_one(engine.store, Lock, lock_identity(args.namespace, args.lock))
+    tickets = []
+    if lock is not None and lock.holder:
+        tickets, ticket = [lock.holder], lock.first
+        while ticket and len(tickets) <= args.limit:
+            waiter = await load_one(engine.store, LockWaiter, f"{lock.identity}/{ticket}")
+            tickets.append(ticket)
+            ticket = "" if waiter is None else waiter.next
+    executions = await load_executions(
+        engine, dict.fromkeys(map(execution_of_ticket, tickets)), args.namespace
+    )
+    summaries = await summarize(engine, executions, with_input=True)
+    return ListExecutionsResult(executions=summaries, total_returned=len(summaries))
+
+
+def _require_namespace(namespace: str, envelope: Envelope) -> None:
+    if envelope.namespace not in (None, namespace):
+        raise errors.InvalidInput(field="namespace", value=namespace, rule=f"must be {envelope.namespace!r}")
 
 
 async def find_deadlock(store: Store, execution: Execution) -> tuple[str, ...]:

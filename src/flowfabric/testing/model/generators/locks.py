@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from flowfabric.contracts.executions import CompleteExecutionArgs, CreateExecutionArgs
-from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
+from flowfabric.contracts.locks import ListLockQueueArgs, ListLocksArgs, ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.core.commands import (
     FollowLockArgs,
@@ -82,6 +82,16 @@ def complete_execution_with_a_state(draw: Draw) -> CompleteExecutionArgs:
 @generator(ReadLockArgs)
 def read_lock(draw: Draw) -> ReadLockArgs:
     return ReadLockArgs(namespace=NAMESPACE, lock=draw.pick(LOCKS))
+
+
+@generator(ListLocksArgs)
+def list_locks(draw: Draw) -> ListLocksArgs:
+    return ListLocksArgs(name=draw.pick((None, None, *LOCKS)), limit=draw.pick((1, 50)))
+
+
+@generator(ListLockQueueArgs)
+def list_lock_queue(draw: Draw) -> ListLockQueueArgs:
+    return ListLockQueueArgs(namespace=NAMESPACE, lock=draw.pick(LOCKS), limit=draw.pick((1, 25)))
 
 
 def _any_ticket(draw: Draw) -> dict[str, str]:

@@ -1,0 +1,39 @@
+"""The list of locks, and the page of one lock with its holder, its queue and its state."""
+
+from __future__ import annotations
+
+from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.locks import ListLockQueueArgs, ListLocksArgs, LocksPage, ReadLockArgs
+from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.routing import Context, page
+
+
+async def _read_locks(request: PageRequest) -> LocksPage:
+    fields = {"name": request.query("name"), "cursor": request.query("cursor")}
+    return await request.read(convert_fields(ListLocksArgs, fields))
+
+
+@page("locks", "locks", "list_locks", probe=_read_locks, query=("name", "cursor"))
+async def locks(request: PageRequest) -> Context:
+    """Show a page of locks, or the lock in ``name``. If several namespaces have that name, list these."""
+    listed, name = await _read_locks(request), request.query("name")
+    context: Context = {
+        "listed": listed,
+        "name": name,
+        "lock": None,
+        "live": {"name": name, "cursor": request.query("cursor")},
+    }
+    if name is None or len(listed.locks) != 1:
+        return context
+    namespace = listed.locks[0].namespace
+    lock = await request.read(ReadLockArgs(namespace=namespace, lock=name))
+    runs = (await request.read(ListLockQueueArgs(namespace=namespace, lock=name))).executions
+    holder = next((run for run in runs if run.execution_id == lock.holder_id), None)
+    return context | {
+        "lock": lock,
+        "holder": holder,
+        "explanation": holder
+        and await request.execute(ExplainExecutionArgs(execution_id=holder.execution_id)),
+        "queue": [run for run in runs if run is not holder],
+    }
