@@ -11,9 +11,10 @@ from flowfabric.core.events import Event, is_part_of_bulk
 from flowfabric.core.rules.bulk import KEPT_MS
 from flowfabric.stores.base import Commit
 from flowfabric.stores.log import PackedLog
-from tests.simulations import everywhere, on
+from tests.simulations import START, everywhere, on
 
 OPERATOR = frozenset({Family.OPERATOR})
+NOW_MS = int(START.timestamp()) * 1_000
 packed = on("sqlite", "postgres", "valkey", "cluster")
 
 
@@ -70,7 +71,9 @@ async def test_a_cursor_of_another_log_is_refused(ff, sim):
 def event(kind, namespace="default"):
     family = Family.LEASE if kind == "other" else Family.OPERATOR
     data = {"bulk_id": "b"} if kind == "part" else {}
-    return Event(family=family, name=kind, namespace=namespace, execution_id="{fp:1}:x", at_ms=1, data=data)
+    return Event(
+        family=family, name=kind, namespace=namespace, execution_id="{fp:1}:x", at_ms=NOW_MS, data=data
+    )
 
 
 async def write(store, events):
