@@ -88,7 +88,7 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
             commit.relied_on.append((key, version))
             continue
         new = index_rows(record)
-        commit.changes.append(Change(key, version, record, new))
+        commit.changes.append(Change(key, version, record, new, before))
         if before is None:
             commit.rows_added += new
             continue

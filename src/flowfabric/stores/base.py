@@ -62,6 +62,8 @@ class Change(msgspec.Struct, gc=False):
     record: Record | None
     rows: Collection[IndexRow] = ()
     """All index rows of the new record, or an empty value if the rows have not been computed."""
+    before: Record | None = None
+    """The record that is replaced, if any. Only the engine's commit listeners read it."""
 
 
 class Commit(msgspec.Struct, gc=False):
@@ -222,9 +224,9 @@ class Store(RecordStore, Protocol):
       Recommended for a store on a server.
     - ``async rewrite_events(execution_ids, change)`` replaces each event of these executions by
       ``change(event)``, which is idempotent, and keeps its sequence number. Deleting a run needs it.
-    - ``async read_operator_log(before, *, namespace, limit) -> list[StoredEvent]`` returns the latest operator
-      events before a sequence number, newest first, except those that are ``is_part_of_bulk``. Without it,
-      each page of the operator log reads the whole log.
+    - ``async read_operator_log(before, *, namespace, limit) -> list[StoredEvent]`` returns the latest
+      operator events before a sequence number, newest first, except those that are ``is_part_of_bulk``.
+      Without it, each page of the operator log reads the whole log.
     - ``async confirm(shard)`` waits until the replicas that must confirm a commit have all earlier commits
       of a shard, or raises ``StoreTimeout``. A store needs it if a commit that timed out can be read.
     - ``pipelines_reads`` is true if concurrent reads share a round trip.
