@@ -1,4 +1,4 @@
-"""Tallies: how many executions completed and failed, by minute and by kind."""
+"""Tallies: how many executions completed and failed, by minute and by kind, and what budgets spent."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.filters import Since
-from flowfabric.contracts.ids import Amount, Name, TimestampMs
+from flowfabric.contracts.ids import Amount, BudgetId, Name, TimestampMs
 from flowfabric.contracts.words import Word
 
 KINDS_MAX: Final = 100
@@ -109,4 +109,62 @@ class ListKindsArgs(Command[KindsPage]):
     that other processes finished in the last ten seconds may not be counted yet.
     """
 
+    since: Since = "24h"
+
+
+class Intervals(Value):
+    """Consecutive hours or UTC days, of which the last is the current one.
+
+    A period of up to three days is divided into hours, at least 24 of them. A longer period is divided into
+    days, at most 31 of them.
+    """
+
+    since: TimestampMs
+    interval_ms: Amount
+    count: Amount
+
+
+class KindSeries(Value):
+    """The numbers of one kind's runs that completed, and that failed or expired, in each interval."""
+
+    kind: Name
+    completed: tuple[Amount, ...]
+    failed: tuple[Amount, ...]
+
+
+class KindHistory(Value):
+    """The ends of runs over time, for each kind that has any."""
+
+    intervals: Intervals
+    kinds: tuple[KindSeries, ...]
+    running_p95_ms: tuple[Amount | None, ...] = ()
+    """The 95th percentile of the running times in each interval, for the kind in ``timed_kind``."""
+
+
+class ReadKindHistoryArgs(Command[KindHistory]):
+    """Read how many runs of each kind completed and failed in each hour or day.
+
+    Runs that other processes finished in the last ten seconds may not be counted yet.
+    """
+
+    since: Since = "24h"
+    timed_kind: Name | None = None
+
+
+class BudgetHistory(Value):
+    """The spending of budgets over time."""
+
+    intervals: Intervals
+    spent: dict[str, dict[str, tuple[Amount, ...]]]
+    """The amounts in each interval, by budget id and dimension. Budgets without spending are left out."""
+
+
+class ReadBudgetHistoryArgs(Command[BudgetHistory]):
+    """Read what budgets have spent in each hour or day, across their resets.
+
+    A reservation counts once it is settled or has lapsed. An amount that is released or corrected afterwards
+    is not subtracted. Spending that other processes committed in the last ten seconds may not be counted yet.
+    """
+
+    budget_ids: Annotated[tuple[BudgetId, ...], Meta(max_length=100)]
     since: Since = "24h"

@@ -227,6 +227,19 @@ class AddKindTalliesArgs(Command[bool]):
     kinds: tuple[KindTally, ...]
 
 
+class AddBudgetTallyArgs(Command[bool]):
+    """Add one process's new spending to a budget's tally of a day."""
+
+    namespace: Namespace
+    budget_id: BudgetId
+    day_at: TimestampMs
+    writer: Name
+    number: int
+    """A number that is higher for each later addition of the writer."""
+    spending: dict[str, tuple[int, ...]]
+    """The amounts spent in each of the day's 24 hours, by dimension."""
+
+
 class ForgetTallyArgs(Command[bool]):
     """Delete a record of completion and failure counts that is past its retention period."""
 

@@ -114,7 +114,7 @@ CHILDREN: Final = "children"
 LOCKED: Final = "locked"
 """The index of unfinished executions that have a lock, by lock and kind; see ``locked_scope``."""
 LOCKS: Final = "locks"
-"""The index of each namespace's locks by name: first those with a queue, then the held ones, then the rest."""
+"""The index of each namespace's locks by name: those with a queue, then the held ones, then the rest."""
 WAITERS: Final = "waiters"
 """The index of executions that await another execution or have yet to read its result.
 
@@ -659,8 +659,10 @@ def _bulk_rows(bulk: Bulk) -> set[IndexRow]:
 def _tally_rows(tally: Tally) -> set[IndexRow]:
     member = tally.identity
     rows = {(DUE_TALLY, "", tally.hour_at + TALLY_RETENTION_MS, member)}
-    # Tallies of kinds are loaded by their ids, and would only slow the charts that read this index.
-    return rows if tally.kinds else rows | {(TALLIES, tally.namespace, tally.hour_at, member)}
+    # Shared tallies are loaded by their ids, and would only slow the charts that read this index.
+    return (
+        rows if tally.kinds or tally.spending else rows | {(TALLIES, tally.namespace, tally.hour_at, member)}
+    )
 
 
 def _member_rows(member: FlowMember) -> set[IndexRow]:

@@ -5,6 +5,7 @@
 - Counts by kind: all processes add to one record per namespace and hour, and to one per day, so reading a
   month takes a few dozen records however many processes have run. A process numbers its additions, and the
   hour's record remembers the last number, so a repeated addition is ignored.
+- The spending of budgets is counted and saved with them; see ``budget_tallies``.
 
 A process that is killed loses the counts from its last few seconds.
 """
@@ -23,8 +24,9 @@ from flowfabric.core.commands import AddKindTalliesArgs, SaveTallyArgs
 from flowfabric.core.events import Family
 from flowfabric.core.filters import FAILURES
 from flowfabric.core.histograms import observe
-from flowfabric.core.records import Execution, KindTally, TallyRow
+from flowfabric.core.records import BudgetLedger, Execution, KindTally, TallyRow
 from flowfabric.core.rules.tallies import kind_tally_keys, sum_by_kind
+from flowfabric.engine.budget_tallies import BudgetTallies
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.observer import ExecutionObserver
 
@@ -106,9 +108,13 @@ class Tallies:
         self._cache = cache
         self._observer = observer if isinstance(observer, ExecutionObserver) else None
         self.hours: dict[tuple[str, int], _Hour] = {}
+        self.budgets = BudgetTallies(submit, cache)
 
     def count(self, commit: Commit) -> None:
-        """Count the executions that a commit has finished. Call it once for each applied commit."""
+        """Count a commit's spending and the executions that it has finished, once for each applied commit."""
+        for change in commit.changes:
+            if type(change.record) is BudgetLedger:
+                self.budgets.count(change.before, change.record, commit.now)
         completion = Family.COMPLETION
         ends = [event for event in commit.events if event.family is completion]
         if not ends:
@@ -158,6 +164,8 @@ class Tallies:
 
         If a write fails, the next call retries it.
         """
+        if error := await self.budgets.save():
+            self._fault_log.warn(log, "could not save the spending of budgets, trying again later", error)
         latest = max((hour_at for _, hour_at in self.hours), default=0)
         for (namespace, hour_at), hour in list(self.hours.items()):
             # An unacknowledged addition is resent first, and a second round sends the counts since then.

@@ -208,6 +208,11 @@ class BudgetLedger(Record):
         return dict(sum((Counter(held.amounts) for held in self.open_reservations), Counter[str]()))
 
     @property
+    def settled(self) -> Counter[str]:
+        """The amounts spent, without the open reservations."""
+        return Counter(self.spent) - Counter(self.reserved)
+
+    @property
     def identity(self) -> str:
         return ledger_identity(self.budget_id, self.period, self.spender)
 

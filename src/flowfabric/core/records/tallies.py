@@ -1,4 +1,4 @@
-"""Tallies: the counts of finished executions, by lane and by kind."""
+"""Tallies: the counts of finished executions, by lane and by kind, and the spending of budgets."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class Tally(Record):
     """Counts of the completions and failures in one namespace, from ``hour_at`` on.
 
     A tally with ``rows`` belongs to one process and covers an hour. A tally with ``kinds`` is shared by all
-    processes, and covers an hour or a day.
+    processes, and covers an hour or a day. A tally with ``spending`` is shared too, and covers one budget
+    and day.
     """
 
     KIND = "tally"
@@ -46,14 +47,16 @@ class Tally(Record):
     rows: tuple[TallyRow, ...]
     kinds: tuple[KindTally, ...] = ()
     writers: tuple[tuple[str, int], ...] = ()
-    """The latest writers of an hour's ``kinds``, oldest first, each with the number of its last addition."""
+    """The latest writers of a shared tally, oldest first, each with the number of its last addition."""
+    spending: dict[str, tuple[int, ...]] = {}
+    """The amounts spent in each of the day's 24 hours, by dimension."""
 
     @property
     def identity(self) -> str:
         return tally_identity(self.tally_id)
 
     def last_addition(self, writer: str) -> int:
-        """Return the number of a writer's last addition to ``kinds``, or 0."""
+        """Return the number of a writer's last addition, or 0."""
         return dict(self.writers).get(writer, 0)
 
 
@@ -71,3 +74,8 @@ def day_tally_id(namespace: str, at: int) -> str:
 def hour_tally_id(namespace: str, hour_at: int) -> str:
     """Return the id of the tally of kinds for the hour that starts at ``hour_at``."""
     return f"{day_tally_id(namespace, hour_at)}/{hour_at}"
+
+
+def budget_tally_id(budget_id: str, at: int) -> str:
+    """Return the id of a budget's tally for the UTC day that contains ``at``."""
+    return f"budget-{budget_id}-{at // DAY_MS}"

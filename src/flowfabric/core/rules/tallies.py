@@ -1,18 +1,19 @@
-"""Saving and deleting tallies: the counts of completed and failed executions, by lane and by kind."""
+"""Saving and deleting tallies: the counts of finished executions, and the spending of budgets."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.limits import DAY_MS, DIMENSIONS_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
-from flowfabric.core.commands import AddKindTalliesArgs, ForgetTallyArgs, SaveTallyArgs
+from flowfabric.core.commands import AddBudgetTallyArgs, AddKindTalliesArgs, ForgetTallyArgs, SaveTallyArgs
 from flowfabric.core.histograms import combined
 from flowfabric.core.records import (
     Key,
     KindTally,
     Tally,
+    budget_tally_id,
     day_tally_id,
     hour_tally_id,
     key_for,
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 WRITERS_MAX: Final = 1_000
-"""The number of writers that an hour's tally remembers.
+"""The number of writers that a shared tally remembers.
 
 An addition is counted twice only if its reply is lost and this many other processes save before its retry.
 """
@@ -74,13 +75,47 @@ def add_kind_tallies(work: Work, args: AddKindTalliesArgs) -> bool:
     if hour.last_addition(args.writer) >= args.number:
         return False
     hour, day = work.edit(hour), work.edit(day)
-    others = [entry for entry in hour.writers if entry[0] != args.writer]
-    hour.writers = (*others, (args.writer, args.number))[-WRITERS_MAX:]
+    _note_addition(hour, args.writer, args.number)
     for tally in (hour, day):
         rows = (*tally.kinds, *args.kinds)
         names = dict.fromkeys(row.kind for row in rows if row.kind != OTHER_KINDS)
         tally.kinds = tuple(sum_by_kind(rows, set(list(names)[:KINDS_MAX])).values())
     return True
+
+
+def budget_tally_keys(args: AddBudgetTallyArgs) -> tuple[Key, ...]:
+    """Return the key of the tally that an addition changes."""
+    return (key_for(Tally, tally_identity(budget_tally_id(args.budget_id, args.day_at))),)
+
+
+@rule(AddBudgetTallyArgs, subject=no_subject, reads=budget_tally_keys)
+def add_budget_tally(work: Work, args: AddBudgetTallyArgs) -> bool:
+    """Add spending to a budget's tally of a day, which keeps the day's first ``DIMENSIONS_MAX`` dimensions.
+
+    Return False, and change nothing, if this addition was already made.
+    """
+    work.require_namespace(args.namespace)
+    tally_id = budget_tally_id(args.budget_id, args.day_at)
+    tally = work.read(Tally, tally_identity(tally_id)) or Tally(
+        tally_id=tally_id, namespace=args.namespace, hour_at=args.day_at, rows=()
+    )
+    if tally.last_addition(args.writer) >= args.number:
+        return False
+    tally = work.edit(tally)
+    _note_addition(tally, args.writer, args.number)
+    tally.spending = {
+        name: tuple(
+            min(amount, SAFE_INTEGER_MAX)
+            for amount in combined(one.get(name, ()) for one in (tally.spending, args.spending))
+        )
+        for name in list(tally.spending | args.spending)[:DIMENSIONS_MAX]
+    }
+    return True
+
+
+def _note_addition(tally: Tally, writer: str, number: int) -> None:
+    others = [entry for entry in tally.writers if entry[0] != writer]
+    tally.writers = (*others, (writer, number))[-WRITERS_MAX:]
 
 
 def sum_by_kind(rows: Iterable[KindTally], names: Collection[str]) -> dict[str, KindTally]:

@@ -21,10 +21,18 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import ListRecentFlowsArgs, ReadFlowGraphArgs, ReplayFlowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import RecordStepArgs
+from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.spending import SumCostsArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.contracts.tallies import ListKindsArgs, ReadTalliesArgs, TallyGrouping
+from flowfabric.contracts.tallies import (
+    ListKindsArgs,
+    ReadBudgetHistoryArgs,
+    ReadKindHistoryArgs,
+    ReadTalliesArgs,
+    TallyGrouping,
+)
 from flowfabric.core.commands import (
+    AddBudgetTallyArgs,
     AddKindTalliesArgs,
     CopyJournalArgs,
     ForgetTallyArgs,
@@ -37,6 +45,8 @@ from flowfabric.engine.tallies import HOUR_MS
 from flowfabric.stores.base import split_tag
 from flowfabric.testing.harness import LANE, NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
+
+_TALLIED_BUDGET = "0b0b0b0b-0000-4000-8000-000000000001"
 
 
 @generator(CountExecutionsArgs)
@@ -139,6 +149,29 @@ def add_kind_tallies(draw: Draw) -> AddKindTalliesArgs:
         number=draw.pick((1, 2, 3)),
         kinds=(KindTally(draw.pick("xy"), 1, 1, [0, 2], [1, 0, 1]),),
     )
+
+
+@generator(AddBudgetTallyArgs)
+def add_budget_tally(draw: Draw) -> AddBudgetTallyArgs:
+    """Add the spending of one of two processes, which may have made this addition before."""
+    return AddBudgetTallyArgs(
+        namespace=NAMESPACE,
+        budget_id=_TALLIED_BUDGET,
+        day_at=draw.later() // DAY_MS * DAY_MS,
+        writer=draw.pick("ab"),
+        number=draw.pick((1, 2, 3)),
+        spending={draw.pick(("tokens", "cents")): tuple(range(24))},
+    )
+
+
+@generator(ReadBudgetHistoryArgs)
+def read_budget_history(draw: Draw) -> ReadBudgetHistoryArgs:
+    return ReadBudgetHistoryArgs(budget_ids=(_TALLIED_BUDGET,), since=draw.pick(("1h", "7d")))
+
+
+@generator(ReadKindHistoryArgs)
+def read_kind_history(draw: Draw) -> ReadKindHistoryArgs:
+    return ReadKindHistoryArgs(since=draw.pick(("1h", "7d")), timed_kind=draw.pick((None, "x")))
 
 
 @generator(ForgetTallyArgs)
