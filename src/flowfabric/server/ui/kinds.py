@@ -5,8 +5,16 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from flowfabric.contracts.tallies import OTHER_KINDS, KindSummary, ListKindsArgs
+from flowfabric.contracts.tallies import (
+    OTHER_KINDS,
+    KindHistory,
+    KindSummary,
+    ListKindsArgs,
+    ReadKindHistoryArgs,
+)
 from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.charts import Bars, Chart, Panel, outcome_panels
+from flowfabric.server.ui.formats import duration
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import Context, page
 
@@ -15,6 +23,19 @@ NOTABLE_FACTOR: Final = 1.5
 """The growth from which a figure is marked. Durations are accurate within 25%, so less may be rounding."""
 NOTABLE_MS: Final = 100
 NOTABLE_RATE: Final = 0.02
+HOOK_EXAMPLE: Final = """\
+from flowfabric import Failure
+
+@ff.handler(retries=5)
+async def alert(failure: Failure) -> None:
+    if failure.state in ("failed", "expired"):
+        await notify(f"{failure.kind}: {failure.reason}")
+
+@ff.handler(on_failure=alert)
+async def send_invoice(order: int) -> None: ..."""
+RULE_EXAMPLE: Final = """\
+- alert: KindFailed
+  expr: sum by (kind) (increase(ff_execution_ended_total{outcome=~"failed|expired"}[15m])) > 0"""
 
 
 class Duration(NamedTuple):
@@ -43,10 +64,14 @@ class KindRow(NamedTuple):
     fails_more: bool
 
 
-@page("kinds", "kinds", "list_kinds", query=("since",))
+@page("kinds", "kinds", "list_kinds", query=("since", "kind"))
 async def kinds(request: PageRequest) -> Context:
-    """Show the kinds that got slower first, then those that fail more often, then the rest by frequency."""
-    since = request.query("since") or "24h"
+    """Show the kinds that got slower first, then those that fail more often, then the rest by frequency.
+
+    The chart is of all kinds together, or of the one in ``kind``.
+    """
+    since, kind = request.query("since") or "24h", request.query("kind")
+    history = await request.read(convert_fields(ReadKindHistoryArgs, {"since": since, "timed_kind": kind}))
     listed = await request.read(convert_fields(ListKindsArgs, {"since": since}, strict=False))
     return {
         "since": since,
@@ -54,9 +79,26 @@ async def kinds(request: PageRequest) -> Context:
         "listed": listed,
         "start": f"{datetime.fromtimestamp(listed.since / 1_000, UTC):%Y-%m-%dT%H:%MZ}",
         "rows": sorted(map(_row, listed.kinds), key=lambda row: (-row.slowdown, not row.fails_more)),
+        "chart": _chart(history, kind),
+        "bars": {one.kind: Bars(list(one.failed), list(one.completed)) for one in history.kinds},
         "other": OTHER_KINDS,
+        "hook_example": HOOK_EXAMPLE,
+        "rule_example": RULE_EXAMPLE,
         "live": {"tallies": 1},
     }
+
+
+def _chart(history: KindHistory, kind: str | None) -> Chart | None:
+    charted = [one for one in history.kinds if kind in (None, one.kind)]
+    if not charted:
+        return None
+    failed = list(map(sum, zip(*(one.failed for one in charted), strict=True)))
+    completed = list(map(sum, zip(*(one.completed for one in charted), strict=True)))
+    panels = outcome_panels(Bars(failed, completed))
+    if kind is not None:
+        running = [one or 0 for one in history.running_p95_ms]
+        panels.append(Panel("Running p95", running, shown=duration, is_summed=False))
+    return Chart(history.intervals.since, history.intervals.interval_ms, panels)
 
 
 def _row(figures: KindSummary) -> KindRow:

@@ -10,7 +10,7 @@ from flowfabric.contracts.filters import ExecutionFilter, parse_since
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs
-from flowfabric.server.ui.charts import MINUTE_MS, bars_of
+from flowfabric.server.ui.charts import MINUTE_MS, Chart, bars_of, outcome_panels
 from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, live_workers, stalled_queues
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import RECENT, Context, page
@@ -24,12 +24,12 @@ async def overview(request: PageRequest) -> Context:
     """Show the recent failures, current load and pending work that an on-call operator needs first."""
     since = request.query("since") or RECENT
     since_ms = parse_since(since, request.now)
-    charted_ms = min(request.now - since_ms, BARS_MAX * BAR_MINUTES[-1] * MINUTE_MS)
+    charted_ms = min(max(0, request.now - since_ms), BARS_MAX * BAR_MINUTES[-1] * MINUTE_MS)
     minutes = next(minutes for minutes in BAR_MINUTES if charted_ms <= BARS_MAX * minutes * MINUTE_MS)
     series = await request.read(ReadTalliesArgs(since=request.now - charted_ms, minutes=minutes))
     reasons = await request.read(ListFailureReasonsArgs(since=since))
     bulks = (await request.read(ListBulksArgs(limit=5))).bulks
-    bars = bars_of(series, minutes, series.points)
+    bars, interval_ms = bars_of(series, minutes, series.points), minutes * MINUTE_MS
     completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
     completed = (await request.read(CountStatesArgs(filter=completions, by_lane=False))).states["completed"]
     return {
@@ -42,8 +42,9 @@ async def overview(request: PageRequest) -> Context:
         "since": since,
         "reasons": reasons,
         "earlier": () if reasons else await request.read(ListFailureReasonsArgs()),
-        "bars": bars,
-        "charted_ms": charted_ms,
+        "chart": Chart(series.since - series.since % interval_ms, interval_ms, outcome_panels(bars))
+        if any(bars.ended)
+        else None,
         "counts": await request.read(OPEN_WORK),
         "workers": sum(worker.alive for worker in (await request.read(WORKERS)).workers),
         "stalled_queues": await stalled_queues(request),

@@ -14,6 +14,7 @@ import jinja2
 import msgspec
 from starlette.responses import RedirectResponse, Response
 
+from flowfabric.contracts.filters import parse_since
 from flowfabric.contracts.ids import parse_uuid, short_execution_id
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.core.instants import shown_time
@@ -84,6 +85,10 @@ class PageRequest(ApiRequest):
         if value is None:
             raise refused(400, f"This URL is incomplete: the query parameter {name!r} is missing.")
         return value
+
+    def start_of(self, since: str) -> int:
+        """Return the time that a typed duration, date or time stands for."""
+        return parse_since(since, self.now)
 
     async def read_form(self) -> None:
         """Read the URL-encoded body into ``form``."""
