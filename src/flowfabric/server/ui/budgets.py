@@ -14,6 +14,7 @@ from flowfabric.server.request import parse_unsigned
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
+from flowfabric.server.ui.spending import spending_charts
 
 BUDGETS_SHOWN: Final = 25
 
@@ -25,7 +26,7 @@ async def _read_lists(request: PageRequest) -> tuple[BudgetsPage, QuotaPoliciesP
     )
 
 
-@page("budgets", "budgets", "list_budgets", probe=_read_lists, query=("cursor", "quotas", "top"))
+@page("budgets", "budgets", "list_budgets", probe=_read_lists, query=("cursor", "quotas", "top", "since"))
 async def budgets(request: PageRequest) -> Context:
     """Show a page of budgets and quotas, and the top spenders of the budget named by ``top=``."""
     top = request.query("top")
@@ -34,7 +35,8 @@ async def budgets(request: PageRequest) -> Context:
         "listed": listed,
         "quotas": quotas,
         "top": top and await request.read(ListTopSpendersArgs(budget_id=top)),
-        "live": {"cursor": request.query("cursor"), "quotas": request.query("quotas")},
+        **await spending_charts(request, listed.budgets),
+        "live": {"cursor": request.query("cursor"), "quotas": request.query("quotas"), "tallies": 1},
     }
 
 
