@@ -25,6 +25,7 @@ SPANS: Final = {
 }
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"))
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|([:,])\s*|(\[\]|\{\})|[{}\[\]"]')
+_JSON_START: Final = re.compile(r'\s*(?:["{\[]|null\Z)')
 _UUID: Final = "[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _MENTION: Final = re.compile(rf"(\{{fp:\d+\}}:{_UUID})|(?<=flow )({_UUID})")
 
@@ -158,9 +159,13 @@ def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
 def summary(preview: str | None) -> str:
     """Format possibly truncated JSON as one line without JSON punctuation. Empty containers stay.
 
+    Other text, such as the description of a coded payload, keeps its punctuation.
+
     >>> summary('{"order":7,"to":"a, b","note":"cut of')
     'order 7 · to a, b · note cut of'
     """
+    if preview is not None and not _JSON_START.match(preview):
+        return preview if len(preview) <= SUMMARY_CHARS_MAX else preview[:SUMMARY_CHARS_MAX] + "…"
 
     def plain(token: re.Match[str]) -> str:
         try:
