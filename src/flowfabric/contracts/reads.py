@@ -240,6 +240,15 @@ class ExecutionSummary(Value):
     idempotency_key: str | None = None
     input_preview: str | None = None
     """The first 512 bytes of the input as text, if the request set ``with_input``."""
+    tags: dict[str, str] = msgspec.field(default_factory=dict)
+    parent_id: ExecutionId | None = None
+    """The id of the parent, unless the run is detached."""
+
+
+class FindIdsArgs(Command[tuple[ExecutionId, ...]]):
+    """Return the ids of the runs whose id ends in this UUID, in any partition."""
+
+    uuid: Name
 
 
 class ListExecutionsResult(Value):

@@ -41,7 +41,7 @@ def check_query(route: Route, query: bytes) -> None:
     """Reject a query string with an unknown, repeated or unexpectedly empty parameter."""
     if route.ignores_query:
         return
-    parameters = _decoded(query, "query")
+    parameters = _decoded(query, "query", [name for name, one in route.query.items() if one.repeatable])
     for name, value in parameters.items():
         if name not in route.query:
             raise _unknown("query", name, route.query)
@@ -67,13 +67,15 @@ def read_form(fields: Mapping[str, tuple[str, ...]], body: bytes) -> dict[str, s
     return form
 
 
-def _decoded(data: bytes, source: str) -> dict[str, str]:
+def _decoded(data: bytes, source: str, repeatable: Collection[str] = ()) -> dict[str, str]:
     try:
         pairs = parse_qsl(data.decode(), keep_blank_values=True, errors="strict")
     except UnicodeError:
         raise refused(400, f"invalid {source}: it is not UTF-8") from None
     values = dict(pairs)
-    if len(values) < len(pairs):
+    if len(values) < len(pairs) and any(
+        count > 1 and name not in repeatable for name, count in Counter(name for name, _ in pairs).items()
+    ):
         raise refused(400, f"invalid {source}: send each parameter at most once")
     return values
 

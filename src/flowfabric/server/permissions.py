@@ -63,6 +63,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "list_schedules",
         "evaluate_flow_eligibility",
         "explain_execution",
+        "find_ids",
         "get_budget_status",
         "get_execution_namespace",
         "get_execution_result",

@@ -50,6 +50,7 @@ class Parameter(msgspec.Struct, frozen=True):
     summary: str
     schema: dict[str, Any]
     required: bool = False
+    repeatable: bool = False
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, dict=True):

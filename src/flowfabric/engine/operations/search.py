@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
+from flowfabric.contracts.ids import parse_uuid
+from flowfabric.contracts.partitions import FLOW_PARTITIONS
+from flowfabric.contracts.reads import (
+    ExecutionSummary,
+    FindIdsArgs,
+    ListExecutionsResult,
+    ListExecutionSummariesArgs,
+)
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import SEPARATOR, index_scope
@@ -125,6 +132,18 @@ async def list_execution_summaries(
         next_cursor=page.next_cursor,
         looked_back_to=page.looked_back_to,
     )
+
+
+@operation(FindIdsArgs)
+async def find_ids(engine: Context, args: FindIdsArgs, envelope: Envelope) -> tuple[str, ...]:
+    """Return the ids with a UUID. The UUID does not determine the partition, so all partitions are tried.
+
+    Raises:
+        InvalidInput: the text is not a UUID.
+    """
+    uuid = parse_uuid(args.uuid, "uuid")
+    ids = [f"{{fp:{partition}}}:{uuid}" for partition in range(FLOW_PARTITIONS)]
+    return tuple(one.execution_id for one in await load_executions(engine, ids, envelope.namespace))
 
 
 class Search:

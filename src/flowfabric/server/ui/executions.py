@@ -17,6 +17,7 @@ from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.lanes import WORKERS
 from flowfabric.server.ui.request import LANES_MAX, PageRequest
 from flowfabric.server.ui.routing import Context, page, route
+from flowfabric.server.ui.tags import required_tags
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -46,9 +47,13 @@ CHILDREN_COUNTED: Final = 50
 _FIELDS: Final = {"why": "reason_id", "flow": "flow_id", "parent": "parent_id"}
 
 
-def filter_query(request: PageRequest) -> dict[str, str]:
-    """Return the query parameters that belong to the filter."""
-    query = {name: value for name in FILTERS if (value := request.query(name))}
+def filter_query(request: PageRequest) -> dict[str, Any]:
+    """Return the query parameters that belong to the filter. The value of ``tag`` is a list."""
+    query: dict[str, Any] = {
+        name: value
+        for name in FILTERS
+        if (value := (request.query_all if name == "tag" else request.query)(name))
+    }
     if "state" in query:
         state = str(parse_state(query.pop("state")))
         query = ({"open": "true"} if state == "open" else {"state": state}) | query
@@ -63,8 +68,7 @@ def filter_of(request: PageRequest) -> ExecutionFilter:
     """
     fields: dict[str, Any] = {_FIELDS.get(name, name): value for name, value in filter_query(request).items()}
     if "tag" in fields:
-        key, _, value = fields.pop("tag").partition("=")
-        fields["tags"] = {key: value}
+        fields["tags"] = required_tags(fields.pop("tag"))
     if "parent_id" in fields:
         fields["parent_id"] = parse_any_execution_id(fields["parent_id"])
     if fields.get("state") == "retrying":

@@ -26,6 +26,7 @@ from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path, compressed
+from flowfabric.server.ui.tags import shown_tags, with_tag
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -36,6 +37,8 @@ FLASH_COOKIE: Final = "flowfabric_said"
 FLASH_S: Final = 10
 FLASH_CHARS_MAX: Final = 300
 LANES_MAX: Final = 100
+REPEATABLE: Final = frozenset({"tag"})
+"""The query parameters that may be given several times."""
 MISSING: Final = (
     "This item was deleted by an admin or after its retention period, is in another namespace, "
     "or never existed."
@@ -78,6 +81,10 @@ class PageRequest(ApiRequest):
     def form_key(self) -> str | None:
         """The idempotency key that all copies of the submitted form share, or None if it has no id."""
         return self.request_id and f"form:{self.request_id}"
+
+    def query_all(self, name: str) -> list[str]:
+        """Return the distinct values of a repeatable query parameter, except empty ones."""
+        return list(dict.fromkeys(filter(None, self.http.query_params.getlist(name))))
 
     def required(self, name: str) -> str:
         """Return a required query parameter, raising a 400 error if it is missing."""
@@ -156,18 +163,22 @@ class PageRequest(ApiRequest):
         return self.root + asset_path(name)
 
     def url(self, path: str = "", /, **query: object) -> str:
-        """Return a URL under ``/ui/`` that keeps the selected namespace. Empty parameters are omitted."""
+        """Return a URL under ``/ui/`` that keeps the selected namespace. Empty parameters are omitted.
+
+        A list of values repeats its parameter.
+        """
         parameters = {
             name: value
             for name, value in {"ns": self.query("ns"), **query}.items()
-            if value not in (None, "")
+            if value not in (None, "", [])
         }
-        return f"{self.root}{quote(path, safe='/:')}{'?' if parameters else ''}{urlencode(parameters)}"
+        return f"{self.root}{quote(path, safe='/:')}{'?' if parameters else ''}{urlencode(parameters, doseq=True)}"
 
     def here(self, **changes: object) -> str:
         """Return the URL of the current page, with the given query parameters changed."""
         path = self.http.scope["path"].removeprefix(unquote(self.root))
-        return self.url(path, **{**self.http.query_params, **changes})
+        query = {name: self.query_all(name) for name in self.http.query_params}
+        return self.url(path, **{**query, **changes})
 
     def execution_url(self, execution_id: str) -> str:
         """Return the URL of an execution's page."""
@@ -248,5 +259,5 @@ def _templates() -> jinja2.Environment:
     )
     functions = inspect.getmembers(formats, inspect.isfunction)
     templates.filters.update(functions, utc=shown_time, short=short_execution_id)
-    templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS)
+    templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
     return templates

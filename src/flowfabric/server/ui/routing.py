@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from flowfabric import errors
@@ -17,7 +18,7 @@ from flowfabric.server.routing import BODY_BYTES, DATA_BODY_BYTES, Route, route_
 from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.live import PageSource, Probe, position_of
-from flowfabric.server.ui.request import MISSING, FlashMessage, PageRequest
+from flowfabric.server.ui.request import MISSING, REPEATABLE, FlashMessage, PageRequest
 
 Context: TypeAlias = dict[str, Any]
 View: TypeAlias = Callable[[PageRequest], Awaitable[Response]]
@@ -71,7 +72,10 @@ def route(
                 operation=operation,
                 endpoint=view,
                 body_bytes_max=body_bytes_max,
-                query={name: text(name) for name in ("ns", "back", *query)},
+                query={
+                    name: replace(text(name), repeatable=name in REPEATABLE)
+                    for name in ("ns", "back", *query)
+                },
                 fields=dict(fields or {}),
                 ignores_query=ignores_query,
             )

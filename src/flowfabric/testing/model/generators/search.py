@@ -22,6 +22,7 @@ from flowfabric.contracts.flows import ListRecentFlowsArgs, ReadFlowGraphArgs, R
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.reads import FindIdsArgs
 from flowfabric.contracts.spending import SumCostsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import (
@@ -127,6 +128,11 @@ def describe_bulk(draw: Draw) -> DescribeBulkArgs:
 @generator(ListBulksArgs)
 def list_bulks(draw: Draw) -> ListBulksArgs:
     return ListBulksArgs(limit=draw.pick((1, 20)))
+
+
+@generator(FindIdsArgs)
+def find_ids(draw: Draw) -> FindIdsArgs:
+    return FindIdsArgs(uuid=split_tag(draw.execution().execution_id)[0])
 
 
 @generator(SaveTallyArgs)

@@ -1,0 +1,37 @@
+"""Tags in the addresses of lists, where each ``tag`` parameter holds one ``key=value``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.contracts.executions import TRACE_TAGS
+from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
+from flowfabric.server.problems import refused
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+
+def required_tags(parameters: Sequence[str]) -> dict[str, str]:
+    """Return the tags that distinct ``tag`` parameters require.
+
+    Raises:
+        Refused: a key has two values. Dropping either would select more runs than were asked for.
+    """
+    tags: dict[str, str] = {}
+    for parameter in parameters:
+        key, _, value = parameter.partition("=")
+        if tags.setdefault(key, value) != value:
+            raise refused(400, f"A run has one value for the tag {key[:64]!r}. Give each tag only once.")
+    return tags
+
+
+def with_tag(parameters: Sequence[str], key: str, value: str) -> list[str]:
+    """Return the ``tag`` parameters with one more tag, which replaces any other value of its key."""
+    return [*(other for other in parameters if other.partition("=")[0] != key), f"{key}={value}"]
+
+
+def shown_tags(tags: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the tags for a row of a list: the user's first, and none that only carry a trace."""
+    shown = [tag for tag in tags.items() if tag[0] not in TRACE_TAGS.values()]
+    return sorted(shown, key=lambda tag: (tag[0].startswith(ENGINE_TAG_PREFIX), tag))
