@@ -102,6 +102,31 @@ class PreviewBulkArgs(Command[BulkPreview]):
         _require_selective(self.act, self.filter)
 
 
+class ParentOfMatches(Value):
+    """The run through which some children that match a filter are replayed."""
+
+    run: ExecutionSummary
+    """The children's parent or, if that has ended without success, its topmost ancestor that has too."""
+    children: Amount
+
+
+class ParentsPreview(Value):
+    """The parents of the latest runs that match a filter, those with the most such children first."""
+
+    parents: tuple[ParentOfMatches, ...]
+    examined: Amount
+    exact: bool
+    """Whether all matching runs were examined."""
+    deletable: Amount
+    """The number of examined runs that have ended, and belong neither to a parent nor to a flow."""
+
+
+class PreviewParentsArgs(Command[ParentsPreview]):
+    """Find the parents of the latest 200 runs that match a filter. Bulk actions leave children to them."""
+
+    filter: ExecutionFilter
+
+
 class StartBulkArgs(Command[BulkView]):
     """Start a bulk action and process its first batch. The remaining batches run in the background.
 

@@ -99,6 +99,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "observe_signals",
         "ping",
         "preview_bulk",
+        "preview_parents",
         "read_budget_history",
         "read_budget_usage_and_limits",
         "read_child_group",

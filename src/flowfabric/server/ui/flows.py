@@ -122,6 +122,9 @@ async def replay(request: PageRequest) -> Dialog:
         )
 
     failed = snapshot.outcomes.get("failed", 0) + snapshot.outcomes.get("expired", 0)
+    if not failed:
+        text = "No member has failed, or the failed ones were replayed already. Go back to see the flow."
+        return Dialog(title="Nothing to replay", text=text, button="", act=act)
     return Dialog(
         title=f"Replay {number(failed, 'failed member')} of {snapshot.flow_kind}?",
         text="Members that were skipped because of these failures run too.",
@@ -138,5 +141,8 @@ async def cancel(request: PageRequest) -> Dialog:
     policy = FlowCancellationPolicy.CANCEL_ALL
     command = CancelFlowArgs(flow_id=snapshot.flow_id, reason="", cancellation_policy=policy)
     act = request.act(command, FlashMessage(f"{snapshot.flow_kind} is cancelled."))
+    if snapshot.cancelled_at:
+        text = f"{snapshot.flow_kind} is cancelled already. Go back to see the flow."
+        return Dialog(title="Nothing to cancel", text=text, button="", act=act)
     text = "All unfinished members are cancelled. To run the flow again, you must resubmit it."
     return Dialog(title=f"Cancel {snapshot.flow_kind}?", text=text, button="Cancel the flow", act=act)

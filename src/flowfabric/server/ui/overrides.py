@@ -32,8 +32,8 @@ def removal_dialog(
     removal = replace(command, settings=(setting,) if setting else ())
     return Dialog(
         title=f"Remove the override of {name}?",
-        text=" ".join(effects) or "The override has already been removed.",
-        button="Remove the override",
+        text=" ".join(effects) or "The override has already been removed. Go back to see the current values.",
+        button="Remove the override" if effects else "",
         act=request.act(
             removal, FlashMessage(f"{setting or 'Each setting'} of {name} has its declared value again.")
         ),

@@ -39,6 +39,7 @@ class Dialog(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     text: str = ""
     button: str
+    """The button's label. Empty if there is nothing to act on; ``text`` then says why, and what to do."""
     act: Callable[[str], Awaitable[FlashMessage | Response]]
     """The function that performs the action. It receives the user's reason, for the operator log."""
     form: PayloadForm | None = None

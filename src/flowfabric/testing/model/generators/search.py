@@ -8,6 +8,7 @@ from flowfabric.contracts.bulk import (
     DescribeBulkArgs,
     ListBulksArgs,
     PreviewBulkArgs,
+    PreviewParentsArgs,
     StartBulkArgs,
     StopBulkArgs,
 )
@@ -128,6 +129,11 @@ def describe_bulk(draw: Draw) -> DescribeBulkArgs:
 @generator(ListBulksArgs)
 def list_bulks(draw: Draw) -> ListBulksArgs:
     return ListBulksArgs(limit=draw.pick((1, 20)))
+
+
+@generator(PreviewParentsArgs)
+def preview_parents(draw: Draw) -> PreviewParentsArgs:
+    return PreviewParentsArgs(filter=ExecutionFilter(state=draw.pick((None, PublicState.FAILED))))
 
 
 @generator(FindIdsArgs)
