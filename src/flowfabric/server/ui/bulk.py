@@ -19,6 +19,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.problems import refused
 from flowfabric.server.request import parse_unsigned
+from flowfabric.server.ui.alternatives import with_alternatives
 from flowfabric.server.ui.executions import FILTERS, filter_of, filter_query
 from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.request import FlashMessage, PageRequest
@@ -83,7 +84,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
         message += f", {started.refused:,} refused." if started.refused else "."
         return FlashMessage(message, link=request.url(f"bulk/{started.bulk_id}"))
 
-    return Dialog(
+    dialog = Dialog(
         title=f"{bulk_act.title()} {number(preview, 'execution')}?",
         text=text,
         button=f"{bulk_act.title()} {number(preview)}",
@@ -97,6 +98,7 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             "target": request.here(as_of=as_of),
         },
     )
+    return await with_alternatives(request, dialog, bulk_act, conditions, preview)
 
 
 async def _progress(request: PageRequest) -> BulkView:
@@ -120,5 +122,8 @@ async def stop(request: PageRequest) -> Dialog:
     act = request.act(
         StopBulkArgs(bulk_id=progress.bulk_id), FlashMessage("The bulk action has been stopped.")
     )
+    if progress.state is not BulkState.RUNNING:
+        text = "The bulk action has already ended. Go back to see its result."
+        return Dialog(title="Nothing to stop", text=text, button="", act=act)
     text = "Changes made so far are not undone. The remaining executions are left unchanged."
     return Dialog(title=f"Stop this bulk {progress.act}?", text=text, button="Stop", act=act)
