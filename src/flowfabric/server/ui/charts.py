@@ -41,6 +41,7 @@ class Panel(NamedTuple):
     shown: Callable[[int], str] = number
     """The function that formats a value."""
     is_summed: bool = True
+    """Whether the total is stated."""
 
 
 class Chart(NamedTuple):
@@ -62,9 +63,12 @@ class Chart(NamedTuple):
         return f"{start.day} {start:%b}" if self.interval_ms == DAY_MS else f"{start.day} {start:%b %H:%M}"
 
 
-def outcome_panels(bars: Bars) -> list[Panel]:
+def outcome_panels(bars: Bars, *, is_summed: bool = True) -> list[Panel]:
     """Return the panels of failures and of completions."""
-    return [Panel("Failed", bars.failed, "bad"), Panel("Completed", bars.completed)]
+    return [
+        Panel("Failed", bars.failed, "bad", is_summed=is_summed),
+        Panel("Completed", bars.completed, is_summed=is_summed),
+    ]
 
 
 def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> Bars:

@@ -32,7 +32,7 @@ async def alert(failure: Failure) -> None:
         await notify(f"{failure.kind}: {failure.reason}")
 
 @ff.handler(on_failure=alert)
-async def send_invoice(order: int) -> None: ..."""
+async def send_report(day: str) -> None: ..."""
 RULE_EXAMPLE: Final = """\
 - alert: KindFailed
   expr: sum by (kind) (increase(ff_execution_ended_total{outcome=~"failed|expired"}[15m])) > 0"""

@@ -30,10 +30,12 @@ async def locks(request: PageRequest) -> Context:
     lock = await request.read(ReadLockArgs(namespace=namespace, lock=name))
     runs = (await request.read(ListLockQueueArgs(namespace=namespace, lock=name))).executions
     holder = next((run for run in runs if run.execution_id == lock.holder_id), None)
+    explanation = None
+    if holder is not None:
+        explanation = await request.execute(ExplainExecutionArgs(execution_id=holder.execution_id))
     return context | {
         "lock": lock,
         "holder": holder,
-        "explanation": holder
-        and await request.execute(ExplainExecutionArgs(execution_id=holder.execution_id)),
+        "explanation": explanation,
         "queue": [run for run in runs if run is not holder],
     }

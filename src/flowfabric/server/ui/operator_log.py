@@ -17,7 +17,8 @@ from flowfabric.server.ui.routing import Context, page
 ACTIONS_SHOWN: Final = 50
 _NOT_DETAILS: Final = frozenset({
     "act", "actor", "budget_id", "bulk_id", "filter", "fork_id", "lane_id", "lease_epoch", "lease_id", "name",
-    "new", "old", "quota_policy_id", "reason", "request", "schedule", "source", "waitpoint_id",
+    "new", "new_soft", "old", "old_soft", "quota_policy_id", "reason", "request", "schedule", "source",
+    "waitpoint_id",
 })  # fmt: skip
 """The fields of an entry that have their own place in its row, or that only programs need."""
 _FLAGS: Final[dict[tuple[str, object], str]] = {
@@ -50,10 +51,17 @@ def _details(event: HistoryEvent) -> list[str]:
     data, details = event.data, []
     if "filter" in data:
         details += _conditions(str(data["filter"]))
-    if "old" in data and "new" in data:
-        details.append(f"{data['old']} → {data['new']}")
-    elif "old" in data or "new" in data:
-        details.append(f"was {data['old']}" if "old" in data else str(data["new"]))
+    for label, old, new in (
+        ("", data.get("old"), data.get("new")),
+        ("soft: ", data.get("old_soft"), data.get("new_soft")),
+    ):
+        if old is not None and new is not None:
+            details += [f"{label}{old} → {new}"] if old != new else []
+        elif new is not None:
+            details.append(f"{label}{new}")
+        # A cancellation stores the run's internal phase, which is no state that a page shows.
+        elif old is not None and event.name != "cancelled":
+            details.append(f"{label}was {old}")
     return details + [
         _FLAGS.get((name, value), f"{name.replace('_', ' ')}: {value}")
         for name, value in data.items()

@@ -30,6 +30,9 @@ async def overview(request: PageRequest) -> Context:
     reasons = await request.read(ListFailureReasonsArgs(since=since))
     bulks = (await request.read(ListBulksArgs(limit=5))).bulks
     bars, interval_ms = bars_of(series, minutes, series.points), minutes * MINUTE_MS
+    # The chart also has failures that were replayed since, so its total would contradict the heading.
+    panels = outcome_panels(bars, is_summed=False)
+    chart = Chart(series.since - series.since % interval_ms, interval_ms, panels)
     completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
     completed = (await request.read(CountStatesArgs(filter=completions, by_lane=False))).states["completed"]
     return {
@@ -42,9 +45,7 @@ async def overview(request: PageRequest) -> Context:
         "since": since,
         "reasons": reasons,
         "earlier": () if reasons else await request.read(ListFailureReasonsArgs()),
-        "chart": Chart(series.since - series.since % interval_ms, interval_ms, outcome_panels(bars))
-        if any(bars.ended)
-        else None,
+        "chart": chart if any(bars.ended) else None,
         "counts": await request.read(OPEN_WORK),
         "workers": sum(worker.alive for worker in (await request.read(WORKERS)).workers),
         "stalled_queues": await stalled_queues(request),

@@ -172,7 +172,8 @@ class PageRequest(ApiRequest):
             for name, value in {"ns": self.query("ns"), **query}.items()
             if value not in (None, "", [])
         }
-        return f"{self.root}{quote(path, safe='/:')}{'?' if parameters else ''}{urlencode(parameters, doseq=True)}"
+        encoded = urlencode(parameters, doseq=True)
+        return f"{self.root}{quote(path, safe='/:')}{'?' if encoded else ''}{encoded}"
 
     def here(self, **changes: object) -> str:
         """Return the URL of the current page, with the given query parameters changed."""

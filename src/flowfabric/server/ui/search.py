@@ -43,8 +43,10 @@ async def _find(request: PageRequest, term: str, filters: dict[str, Any]) -> str
         execution_id = parse_any_execution_id(term)
     with suppress(errors.InvalidInput):
         uuid = parse_uuid(term)
-    if execution_id and await request.execute(DescribeExecutionArgs(execution_id=execution_id)):
-        return request.execution_url(execution_id)
+    if execution_id is not None:
+        snapshot = await request.execute(DescribeExecutionArgs(execution_id=execution_id))
+        if snapshot is not None:
+            return request.execution_url(execution_id)
     if uuid and (ids := await request.execute(FindIdsArgs(uuid=uuid))):
         return request.execution_url(ids[0])
     keyed = await _first_matches(request, idempotency_key=term)
