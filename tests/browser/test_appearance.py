@@ -54,6 +54,8 @@ async def test_every_page_is_accessible_in_both_schemes(open_page, shop, size):
     await inspect("dialog")
     await page.goto("/ui/replay?state=failed")
     await inspect("dialog-as-page")
+    await page.goto("/ui/replay?state=failed&kind=ship")
+    await inspect("dialog-parents")
     await page.context.clear_cookies()
     await page.goto("/")
     await inspect("sign-in")

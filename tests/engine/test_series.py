@@ -22,12 +22,6 @@ def ff(ff):
         await task.report_usage("llm", tokens=tokens)
 
     @ff.handler
-    async def estimate(task: Task):
-        async with task.reserve("llm", tokens=900) as reservation:
-            await task.wait_for_signal("go")
-            reservation.settle(tokens=40, cents=3)
-
-    @ff.handler
     async def divide(by: int):
         return 1 / by
 
@@ -58,12 +52,17 @@ async def test_spending_is_counted_in_its_hour_across_resets_whether_it_is_saved
 
 
 async def test_a_reservation_counts_once_it_is_settled_and_with_its_real_amount(ff, sim):
+    @ff.handler
+    async def estimate(task: Task):
+        async def call():
+            async with task.reserve("llm", tokens=900) as reservation:
+                reservation.settle(tokens=40, cents=3)
+                return await spent(sim.engine)
+
+        return await task.step("call", call)
+
     await ff.create_budget("llm", hard={"tokens": 10_000})
-    run = await ff.submit("estimate")
-    await sim.settle()
-    assert await spent(ff.engine) == {}
-    await run.signal("go")
-    await run.result()
+    assert await (await ff.submit(estimate)).result() == {}
     assert await spent(ff.engine) == {"tokens": (0, 0, 40), "cents": (0, 0, 3)}
 
 

@@ -20,7 +20,8 @@ from flowfabric.engine.tallies import HOUR_MS
 from flowfabric.errors import FlowFabricError
 
 LISTS = {"overview": "/ui/"} | {
-    name: f"/ui/{name}" for name in ("executions", "inbox", "flows", "kinds", "schedules", "lanes", "budgets")
+    name: f"/ui/{name}"
+    for name in ("executions", "inbox", "flows", "kinds", "schedules", "lanes", "locks", "budgets", "log")
 }
 CUSTOMERS = ("ada", "bo", "chen", "dara", "emil", "femi")
 MARKUP = "\"'><img src=x id=injected><script>x()</script>"
@@ -100,6 +101,7 @@ class Shop:
             self.pack,
             self.ship_all,
             self.ship,
+            self.add_to_cart,
         ):
             ff.handler(handler)
         for name in ("download", "import_part", "import_prices", "check_prices", "merge", "warm_cache"):
@@ -195,6 +197,11 @@ class Shop:
         await task.report_usage("support", cents=7)
         return parcel.zip
 
+    async def add_to_cart(self, task: Task, item: str) -> None:
+        if item == "crate":
+            await task.wait_for_signal("in stock")
+        await task.set_state([*(await task.state(list[str]) or []), item])
+
     async def catalogue(self, task: Task, price: str | None) -> float:
         return float(price) if price and self.is_broken else 0.0
 
@@ -250,6 +257,14 @@ class Shop:
         parcels = [{"order": number, "zip": code} for number, code in enumerate(("10115", "20095", "8O331"))]
         run = await self.ff.submit("ship_all", parcels, idempotency_key="tour-17", tags={"customer": "acme"})
         return await reach(run, "completed")
+
+    async def cart(self, lock: str = "cart/7", first: str = "lamp"):
+        """Return the holder of a lock that has a state and two waiting runs."""
+        await (await self.ff.submit("add_to_cart", first, lock=lock)).wait()
+        holder = await reach(await self.ff.submit("add_to_cart", "crate", lock=lock), "suspended")
+        for item in ("chair", first):
+            await self.ff.submit("add_to_cart", item, lock=lock)
+        return holder
 
     async def history(self) -> None:
         """Record statistics in which `send_invoice` got slower and `import_prices` fails more often."""
@@ -311,8 +326,14 @@ class Shop:
         [bulk] = (await self.ff.engine.execute(ListBulksArgs())).bulks
         tour = address_of(await self.tour())
         await self.history()
+        await self.cart()
         return {
             **LISTS,
+            "lock": "/ui/locks?name=cart/7",
+            "log-of-run": f"/ui/log?execution={short_execution_id(refund.execution_id)}",
+            "kind": "/ui/kinds?kind=import_prices&since=1w",
+            "search-empty": "/ui/executions?reason=4711&since=1h30m",
+            "executions-tagged": "/ui/executions?tag=customer%3Dacme&tag=tour%3Dnorth",
             "execution-family": tour,
             "steps": f"{tour}/steps",
             "logs": f"{tour}/logs",
@@ -354,10 +375,17 @@ class Shop:
         await budget.change_limits(hard={MARKUP: 2}, reason=MARKUP)
         await self.ff.create_quota(MARKUP)
         await (await self.schedule(MARKUP)).pause(MARKUP)
+        await self.cart(MARKUP, MARKUP)
+        await self.ff.submit("absent", tags={"c.d": MARKUP})
+        await self.ff.runs(tags={"c.d": MARKUP}).cancel(MARKUP)
         await self.ff.engine.tallies.save()
         return [
             *LISTS.values(),
             *(f"{address_of(runs[1])}/{page}" for page in ("steps", "logs", "replay")),
+            f"/ui/locks?name={quote(MARKUP)}",
+            f"/ui/locks?name=unused{quote(MARKUP)}",
+            f"/ui/kinds?kind={quote(MARKUP)}",
+            f"/ui/executions?tag={quote(f'a.b={MARKUP}')}",
             "/ui/costs",
             f"/ui/costs?by={quote(MARKUP)}",
             *map(address_of, runs),

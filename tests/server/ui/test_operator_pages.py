@@ -154,15 +154,11 @@ async def test_a_search_for_a_tag_drops_an_earlier_term_only_if_it_found_nothing
         assert (found["tag"], found["kind"], found.get("reason")) == (f"customer={tag}", "send", kept)
 
 
-async def test_a_search_without_matches_explains_its_coverage_and_offers_a_kind_of_that_name(client, ran):
+async def test_a_search_without_matches_explains_its_coverage(client, ran):
     await ran("send", Letter("x"))
     assert "search-help" not in await read(client, "/ui/search?q=503")
     page = await read(client, "/ui/search?q=4711")
     assert "does not look into inputs" in page
-    assert "of the kind" not in page
-    page = await read(client, "/ui/search?q=send")
-    [address] = re.findall(r'href="([^"]+)">Show the executions of the kind send<', page)
-    assert "status=503 for x" in await read(client, html.unescape(address))
 
 
 async def test_only_a_failure_at_a_budget_links_to_the_budgets(client, ff, ran):

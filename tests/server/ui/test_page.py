@@ -168,7 +168,9 @@ async def test_another_namespace_sees_nothing(client, shop):
             "shop|send_invoice|catalogue|Refund|support", answer.text.replace("ns=shop", "")
         ), address
         assert answer.status_code in (
-            (200,) if address in LISTS.values() or re.search("state=|versions=", address) else (403, 404)
+            (200,)
+            if address.partition("?")[0] in (*LISTS.values(), "/ui/costs") and "top=" not in address
+            else (403, 404)
         ), address
 
 
