@@ -7,6 +7,7 @@ scale. The small charts in tables have no room for labels, so they draw both on 
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.limits import DAY_MS
@@ -30,6 +31,22 @@ class Bars(NamedTuple):
     def ended(self) -> list[int]:
         """The sums of both in each interval."""
         return list(map(sum, zip(self.failed, self.completed, strict=True)))
+
+    def merged(self, count_max: int) -> Bars:
+        """Return at most ``count_max`` bars, by adding up neighbours."""
+        step = -(-len(self.failed) // count_max)
+        starts = range(0, len(self.failed), step)
+        return self if step == 1 else Bars(*([sum(one[at : at + step]) for at in starts] for one in self))
+
+    def paths(self) -> tuple[str, str]:
+        """Return the SVG paths of all ends and of the failures, on one scale. No bar is too low to see."""
+        most = max(ended := self.ended)
+
+        def path(values: list[int]) -> str:
+            bars = ((index, 6 + 94 * value // most) for index, value in enumerate(values) if value)
+            return "".join([f"M{10 * index + 1} 100v-{height}h8V100z" for index, height in bars])
+
+        return path(ended), path(self.failed)
 
 
 class Panel(NamedTuple):
@@ -59,8 +76,22 @@ class Chart(NamedTuple):
 
     def start_of(self, position: int) -> str:
         """Format the start of a bar in UTC."""
-        start = datetime.fromtimestamp((self.since + position * self.interval_ms) / 1_000, UTC)
-        return f"{start.day} {start:%b}" if self.interval_ms == DAY_MS else f"{start.day} {start:%b %H:%M}"
+        return _label(self.since + position * self.interval_ms, is_day=self.interval_ms == DAY_MS)
+
+    def rectangles(self, panel: Panel) -> str:
+        """Return a panel's bars as SVG, which contains only numbers and times and so needs no escaping.
+
+        A page has thousands of bars, which a template would render too slowly.
+        """
+        most, parts = max(panel.values), []
+        for index, value in enumerate(panel.values):
+            if value:
+                height = max(3, 100 * value // most)
+                parts.append(
+                    f'<rect x="{10 * index + 1}" y="{100 - height}" width="8" height="{height}">'
+                    f"<title>{self.start_of(index)}: {panel.shown(value)}</title></rect>"
+                )
+        return "".join(parts)
 
 
 def outcome_panels(bars: Bars, *, is_summed: bool = True) -> list[Panel]:
@@ -82,3 +113,9 @@ def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> 
         bars.failed[index] += point.failed
         bars.completed[index] += point.completed
     return bars
+
+
+@lru_cache(1_024)
+def _label(at: int, *, is_day: bool) -> str:
+    start = datetime.fromtimestamp(at / 1_000, UTC)
+    return f"{start.day} {start:%b}" if is_day else f"{start.day} {start:%b %H:%M}"

@@ -19,6 +19,7 @@ from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import Context, page
 
 PERIODS: Final = ("1h", "6h", "24h", "7d", "30d")
+ROW_BARS_MAX: Final = 31
 NOTABLE_FACTOR: Final = 1.5
 """The growth from which a figure is marked. Durations are accurate within 25%, so less may be rounding."""
 NOTABLE_MS: Final = 100
@@ -80,7 +81,10 @@ async def kinds(request: PageRequest) -> Context:
         "start": f"{datetime.fromtimestamp(listed.since / 1_000, UTC):%Y-%m-%dT%H:%MZ}",
         "rows": sorted(map(_row, listed.kinds), key=lambda row: (-row.slowdown, not row.fails_more)),
         "chart": _chart(history, kind),
-        "bars": {one.kind: Bars(list(one.failed), list(one.completed)) for one in history.kinds},
+        "bars": {
+            one.kind: Bars(list(one.failed), list(one.completed)).merged(ROW_BARS_MAX)
+            for one in history.kinds
+        },
         "other": OTHER_KINDS,
         "hook_example": HOOK_EXAMPLE,
         "rule_example": RULE_EXAMPLE,
