@@ -18,7 +18,7 @@ ACTIONS_SHOWN: Final = 50
 _NOT_DETAILS: Final = frozenset({
     "act", "actor", "budget_id", "bulk_id", "filter", "fork_id", "lane_id", "lease_epoch", "lease_id", "name",
     "new", "new_soft", "old", "old_soft", "quota_policy_id", "reason", "request", "schedule", "source",
-    "waitpoint_id",
+    "source_identity", "waitpoint_id",
 })  # fmt: skip
 """The fields of an entry that have their own place in its row, or that only programs need."""
 _FLAGS: Final[dict[tuple[str, object], str]] = {
@@ -62,6 +62,8 @@ def _details(event: HistoryEvent) -> list[str]:
         # A cancellation stores the run's internal phase, which is no state that a page shows.
         elif old is not None and event.name != "cancelled":
             details.append(f"{label}was {old}")
+    if "source_identity" in data:
+        details.append(f"in the name of {data['source_identity']}")
     return details + [
         _FLAGS.get((name, value), f"{name.replace('_', ' ')}: {value}")
         for name, value in data.items()
