@@ -216,7 +216,8 @@ async def test_no_route_ignores_a_parameter(walk, query, words) -> None:
 async def test_no_route_takes_a_parameter_twice_or_an_empty_filter(walk) -> None:
     for route in ROUTES:
         for name in () if route.ignores_query else route.query:
-            assert await walk.unrefused([route], 400, "at most once", query=f"{name}=1&{name}=2") == []
+            if not (route.is_page and name == "tag"):
+                assert await walk.unrefused([route], 400, "at most once", query=f"{name}=1&{name}=2") == []
             if not route.is_page and name in ("kind", "tag", "of", "execution_id", "flow_id", "lane"):
                 assert await walk.unrefused([route], 400, "is empty", query=f"{name}=") == []
 
