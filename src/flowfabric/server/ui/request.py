@@ -6,9 +6,9 @@ import base64
 import inspect
 import re
 from collections.abc import Awaitable, Callable
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import quote, quote_plus, unquote
 
 import jinja2
 import msgspec
@@ -71,6 +71,8 @@ class PageRequest(ApiRequest):
         """The time at which the request arrived, according to the store's clock."""
         self.form: dict[str, str] = {}
         self._reads: dict[str, Any] = {}
+        # The links of a table's rows repeat most of their parameters.
+        self._quoted: Callable[[str], str] = cache(quote_plus)
 
     @property
     def execution_id(self) -> str:
@@ -153,7 +155,7 @@ class PageRequest(ApiRequest):
 
     # URLs
 
-    @property
+    @cached_property
     def root(self) -> str:
         """The overview page's path as the browser sees it, which is also the prefix of all page URLs."""
         return f"{self.prefix}/ui/"
@@ -167,12 +169,12 @@ class PageRequest(ApiRequest):
 
         A list of values repeats its parameter.
         """
-        parameters = {
-            name: value
-            for name, value in {"ns": self.query("ns"), **query}.items()
-            if value not in (None, "", [])
-        }
-        encoded = urlencode(parameters, doseq=True)
+        encoded = "&".join(
+            f"{self._quoted(name)}={self._quoted(str(value))}"
+            for name, values in {"ns": self.query("ns"), **query}.items()
+            for value in (values if type(values) is list else (values,))
+            if value not in (None, "")
+        )
         return f"{self.root}{quote(path, safe='/:')}{'?' if encoded else ''}{encoded}"
 
     def here(self, **changes: object) -> str:
