@@ -401,3 +401,12 @@ def test_the_kinds_page_shows_a_rule_on_the_series_of_the_shipped_rule():
     shipped = (ROOT / "deploy/alerts.yaml").read_text()
     assert re.search(r"ff_\w+\{.*?\}", RULE_EXAMPLE)[0] in shipped
     assert "> 0.05\n        for: 5m" in shipped, "the page describes this threshold"
+
+
+async def test_a_dialog_keeps_its_button_while_some_matches_are_unexamined(client, ran, monkeypatch):
+    monkeypatch.setattr("flowfabric.engine.operations.parents.EXAMINED_MAX", 1)
+    for _ in range(2):
+        await ran("send_all", 0)
+    dialog = await read(client, "/ui/delete?kind=send")
+    assert "cannot be deleted on their own" in dialog
+    assert "<button" in dialog.partition("<main")[2]

@@ -13,6 +13,7 @@ from flowfabric import errors
 from flowfabric.contracts.branches import BranchesAnswered, BranchesSuspended, SuspendBranchesArgs
 from flowfabric.contracts.conditions import AllOf, ByName, Composite, Single
 from flowfabric.contracts.cursors import StreamCursor
+from flowfabric.contracts.events import OperatorLogPage
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
     ExecutionDuplicate,
@@ -202,6 +203,7 @@ class LifecycleScenarios(StoreSuite):
             detail = str(next((getattr(answer, name, "") for name in _DETAILS if hasattr(answer, name)), ""))
             nothing = (
                 answer in (None, False, QuestionsPage(questions=(), next_cursor=None))
+                or answer == OperatorLogPage(actions=(), next_cursor=None)
                 or "not_found" in detail
                 or detail == "gone"
             )
