@@ -1,14 +1,20 @@
-"""Bar charts of the numbers of failed and completed executions over time.
+"""Bar charts over time.
 
-Failures are drawn upwards and completions downwards, each on its own scale.
+Series of very different sizes, such as failures and completions, each get a panel with its own labelled
+scale. The small charts in tables have no room for labels, so they draw both on one scale.
 """
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.server.ui.formats import duration, number
+
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.tallies import TallyPoint, TallySeries
 
@@ -20,7 +26,80 @@ class Bars(NamedTuple):
 
     failed: list[int]
     completed: list[int]
-    minutes: int
+
+    @property
+    def ended(self) -> list[int]:
+        """The sums of both in each interval."""
+        return list(map(sum, zip(self.failed, self.completed, strict=True)))
+
+    def merged(self, count_max: int) -> Bars:
+        """Return at most ``count_max`` bars, by adding up neighbours."""
+        step = -(-len(self.failed) // count_max)
+        starts = range(0, len(self.failed), step)
+        return self if step == 1 else Bars(*([sum(one[at : at + step]) for at in starts] for one in self))
+
+    def paths(self) -> tuple[str, str]:
+        """Return the SVG paths of all ends and of the failures, on one scale. No bar is too low to see."""
+        most = max(ended := self.ended)
+
+        def path(values: list[int]) -> str:
+            bars = ((index, 6 + 94 * value // most) for index, value in enumerate(values) if value)
+            return "".join([f"M{10 * index + 1} 100v-{height}h8V100z" for index, height in bars])
+
+        return path(ended), path(self.failed)
+
+
+class Panel(NamedTuple):
+    """One series of a chart, with its own scale."""
+
+    label: str
+    values: Sequence[int]
+    tone: str = ""
+    shown: Callable[[int], str] = number
+    """The function that formats a value."""
+    is_summed: bool = True
+    """Whether the total is stated."""
+
+
+class Chart(NamedTuple):
+    """Panels that share a time axis, whose last interval is the current one."""
+
+    since: int
+    interval_ms: int
+    panels: Sequence[Panel]
+
+    @property
+    def interval(self) -> str:
+        """The length of one bar, in words."""
+        words = {MINUTE_MS: "minute", 60 * MINUTE_MS: "hour", DAY_MS: "day"}
+        return words.get(self.interval_ms) or duration(self.interval_ms)
+
+    def start_of(self, position: int) -> str:
+        """Format the start of a bar in UTC."""
+        return _label(self.since + position * self.interval_ms, is_day=self.interval_ms == DAY_MS)
+
+    def rectangles(self, panel: Panel) -> str:
+        """Return a panel's bars as SVG, which contains only numbers and times and so needs no escaping.
+
+        A page has thousands of bars, which a template would render too slowly.
+        """
+        most, parts = max(panel.values), []
+        for index, value in enumerate(panel.values):
+            if value:
+                height = max(3, 100 * value // most)
+                parts.append(
+                    f'<rect x="{10 * index + 1}" y="{100 - height}" width="8" height="{height}">'
+                    f"<title>{self.start_of(index)}: {panel.shown(value)}</title></rect>"
+                )
+        return "".join(parts)
+
+
+def outcome_panels(bars: Bars, *, is_summed: bool = True) -> list[Panel]:
+    """Return the panels of failures and of completions."""
+    return [
+        Panel("Failed", bars.failed, "bad", is_summed=is_summed),
+        Panel("Completed", bars.completed, is_summed=is_summed),
+    ]
 
 
 def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> Bars:
@@ -28,9 +107,15 @@ def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> 
     width_ms = minutes * MINUTE_MS
     first = series.since // width_ms
     count = max(1, series.until // width_ms - first + 1)
-    bars = Bars([0] * count, [0] * count, minutes)
+    bars = Bars([0] * count, [0] * count)
     for point in points:
         index = min(count - 1, max(0, point.at // width_ms - first))
         bars.failed[index] += point.failed
         bars.completed[index] += point.completed
     return bars
+
+
+@lru_cache(1_024)
+def _label(at: int, *, is_day: bool) -> str:
+    start = datetime.fromtimestamp(at / 1_000, UTC)
+    return f"{start.day} {start:%b}" if is_day else f"{start.day} {start:%b %H:%M}"

@@ -6,14 +6,15 @@ import base64
 import inspect
 import re
 from collections.abc import Awaitable, Callable
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import quote, quote_plus, unquote
 
 import jinja2
 import msgspec
 from starlette.responses import RedirectResponse, Response
 
+from flowfabric.contracts.filters import parse_since
 from flowfabric.contracts.ids import parse_uuid, short_execution_id
 from flowfabric.contracts.reads import ListLanesArgs
 from flowfabric.core.instants import shown_time
@@ -25,6 +26,7 @@ from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path, compressed
+from flowfabric.server.ui.tags import shown_tags, with_tag
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -35,6 +37,8 @@ FLASH_COOKIE: Final = "flowfabric_said"
 FLASH_S: Final = 10
 FLASH_CHARS_MAX: Final = 300
 LANES_MAX: Final = 100
+REPEATABLE: Final = frozenset({"tag"})
+"""The query parameters that may be given several times."""
 MISSING: Final = (
     "This item was deleted by an admin or after its retention period, is in another namespace, "
     "or never existed."
@@ -67,6 +71,8 @@ class PageRequest(ApiRequest):
         """The time at which the request arrived, according to the store's clock."""
         self.form: dict[str, str] = {}
         self._reads: dict[str, Any] = {}
+        # The links of a table's rows repeat most of their parameters.
+        self._quoted: Callable[[str], str] = cache(quote_plus)
 
     @property
     def execution_id(self) -> str:
@@ -78,12 +84,20 @@ class PageRequest(ApiRequest):
         """The idempotency key that all copies of the submitted form share, or None if it has no id."""
         return self.request_id and f"form:{self.request_id}"
 
+    def query_all(self, name: str) -> list[str]:
+        """Return the distinct values of a repeatable query parameter, except empty ones."""
+        return list(dict.fromkeys(filter(None, self.http.query_params.getlist(name))))
+
     def required(self, name: str) -> str:
         """Return a required query parameter, raising a 400 error if it is missing."""
         value = self.query(name)
         if value is None:
             raise refused(400, f"This URL is incomplete: the query parameter {name!r} is missing.")
         return value
+
+    def start_of(self, since: str) -> int:
+        """Return the time that a typed duration, date or time stands for."""
+        return parse_since(since, self.now)
 
     async def read_form(self) -> None:
         """Read the URL-encoded body into ``form``."""
@@ -141,7 +155,7 @@ class PageRequest(ApiRequest):
 
     # URLs
 
-    @property
+    @cached_property
     def root(self) -> str:
         """The overview page's path as the browser sees it, which is also the prefix of all page URLs."""
         return f"{self.prefix}/ui/"
@@ -151,18 +165,23 @@ class PageRequest(ApiRequest):
         return self.root + asset_path(name)
 
     def url(self, path: str = "", /, **query: object) -> str:
-        """Return a URL under ``/ui/`` that keeps the selected namespace. Empty parameters are omitted."""
-        parameters = {
-            name: value
-            for name, value in {"ns": self.query("ns"), **query}.items()
+        """Return a URL under ``/ui/`` that keeps the selected namespace. Empty parameters are omitted.
+
+        A list of values repeats its parameter.
+        """
+        encoded = "&".join(
+            f"{self._quoted(name)}={self._quoted(str(value))}"
+            for name, values in {"ns": self.query("ns"), **query}.items()
+            for value in (values if type(values) is list else (values,))
             if value not in (None, "")
-        }
-        return f"{self.root}{quote(path, safe='/:')}{'?' if parameters else ''}{urlencode(parameters)}"
+        )
+        return f"{self.root}{quote(path, safe='/:')}{'?' if encoded else ''}{encoded}"
 
     def here(self, **changes: object) -> str:
         """Return the URL of the current page, with the given query parameters changed."""
         path = self.http.scope["path"].removeprefix(unquote(self.root))
-        return self.url(path, **{**self.http.query_params, **changes})
+        query = {name: self.query_all(name) for name in self.http.query_params}
+        return self.url(path, **{**query, **changes})
 
     def execution_url(self, execution_id: str) -> str:
         """Return the URL of an execution's page."""
@@ -243,5 +262,5 @@ def _templates() -> jinja2.Environment:
     )
     functions = inspect.getmembers(formats, inspect.isfunction)
     templates.filters.update(functions, utc=shown_time, short=short_execution_id)
-    templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS)
+    templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
     return templates
