@@ -1,6 +1,7 @@
 """The page behind a personal link, which needs no sign-in."""
 
 import asyncio
+import re
 from typing import Annotated, Literal
 
 import msgspec
@@ -42,15 +43,13 @@ async def test_a_link_shows_the_form_of_the_type_and_lets_its_person_correct_an_
         assert "#" not in page.url
         await page.get_by_label("Method").select_option("voucher")
         await page.get_by_label("Urgent").check()
-        await page.get_by_label("Amount").fill("300")
-        await button(page, "Approve").click()
-        await expect(page.locator("[type=number][max='100']:invalid")).to_be_focused()
-        for amount, told in (("", "must not be empty"), ("30", "Thank you")):
+        for amount, told in (("300", "at most 100"), ("", "must not be empty"), ("30", "Thank you")):
             await page.get_by_label("Amount").fill(amount)
             await button(page, "Approve").click()
-            await expect(page.get_by_role("status")).to_contain_text(told)
-            if amount == "":
-                await expect(page.get_by_label("Amount")).to_have_accessible_description(told)
+            if amount == "30":
+                await expect(page.get_by_role("status")).to_contain_text(told)
+            else:
+                await expect(page.get_by_label("Amount")).to_have_accessible_description(re.compile(told))
         assert await run.result() == Refund(approved=True, amount=30, method="voucher", urgent=True)
         await page.goto(link)
         await expect(page.get_by_role("status")).to_contain_text("closed")

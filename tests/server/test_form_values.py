@@ -118,19 +118,6 @@ def test_an_edited_field_gets_the_type_of_its_schema(part, before, text, after):
     assert payload.decode() == f'{{"a":{after}}}'
 
 
-@pytest.mark.parametrize(
-    ("part", "bounds"),
-    [
-        ({"type": "integer", "exclusiveMinimum": 0, "exclusiveMaximum": 10}, ("1", "9")),
-        ({"type": "integer", "minimum": 0.5, "maximum": 9.5}, ("1", "9")),
-        ({"type": "number", "minimum": -1.5, "exclusiveMaximum": 0}, ("-1.5", "0")),
-    ],
-)
-def test_a_number_control_has_the_bounds_of_its_schema(part, bounds):
-    [field] = form_fields(json.dumps(part))
-    assert (field.attributes["min"], field.attributes["max"]) == bounds
-
-
 @pytest.mark.parametrize(("count", "fields"), [(50, 50), (51, 1)])
 def test_more_than_fifty_properties_share_one_json_field(count, fields):
     assert len(form_fields(object_schema(**{f"a{n}": {"type": "integer"} for n in range(count)}))) == fields

@@ -55,7 +55,7 @@ def ask(ff, sim, client, monkeypatch):
     return ask
 
 
-@pytest.mark.parametrize("form", [{"amount": "49,90"}, {"amount": ""}, {"due": "tomorrow"}], ids=str)
+@pytest.mark.parametrize("form", [{"amount": "49,900"}, {"amount": ""}, {"due": "tomorrow"}], ids=str)
 async def test_text_that_the_type_cannot_read_is_refused_at_once(ask, form):
     _, answer, _ = await ask(quorum=2)
     told = await answer("ada", **form)

@@ -186,18 +186,18 @@ def links(page):
 async def test_the_start_form_has_a_typed_field_for_each_property(client):
     form = await open_form(client, "/ui/start?kind=order")
     shown = {
-        name: [control.get(key) for key in ("type", "min", "max", "step") if key in control] or control["tag"]
+        name: [control.get(key) for key in ("type", "inputmode") if key in control] or control["tag"]
         for name, control in form.controls.items()
         if name.startswith("input.")
     }
     assert shown == {
-        "input.quantity": ["number", "1", "99", "1"],
-        "input.price": ["number", "0", "any"],
+        "input.quantity": ["text", "numeric"],
+        "input.price": ["text", "decimal"],
         "input.due": ["date"],
         "input.zip_code": ["text"],
         "input.size": "select",
         "input.gift": ["checkbox"],
-        "input.limit": ["number", "1"],
+        "input.limit": ["text", "text"],
         "input.items": "textarea",
     }
     assert form.texts[form.controls["input.quantity"]["aria-describedby"]] == "How many <b>lamps</b>"
@@ -266,7 +266,7 @@ async def test_a_kind_without_a_declaration_takes_json_with_all_its_digits(clien
             "input.due": ("2027-02-30", "expected a date"),
         },
         {"input.zip_code": ("", "must not be empty"), "input.size": ("", "must not be empty")},
-        {"input.price": ("49,90", "expected a number, such as 12.5")},
+        {"input.price": ("49,90 EUR", "expected a number, such as 1250.50")},
         {"input.items": ('[1, "x"]', "$.items[1]: expected int, got str")},
         {"idempotency_key": ("k" * 2_000, "")},
     ],
@@ -398,7 +398,7 @@ async def test_an_invalid_answer_comes_back_in_its_card(client, ff, sim, receive
     run = await waiting(ff, sim, "ask")
     assert "/signal?" not in (await client.get(address_of(run))).text
     form = await open_form(client, "/ui/inbox")
-    assert form.controls["answer.cents"]["min"] == "1"
+    assert form.controls["answer.cents"]["inputmode"] == "numeric"
     response = await form.send(client, {"answer.cents": "0", "answer.method": "cash", "pressed": "Answer"})
     again = HtmlForm(response.text)
     assert (response.status_code, again.errors) == (400, {"answer.cents": "expected more than 0"})

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 from contextlib import suppress
-from decimal import Decimal
 from typing import Final, Literal
 
 import msgspec
@@ -14,6 +12,7 @@ from msgspec.structs import replace
 
 from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.server.forms.numbers import parse_number, require_unambiguous
 from flowfabric.server.forms.schemas import NULL, Limits, Schema, resolve
 from flowfabric.util.json_members import repeated_member
 
@@ -37,8 +36,6 @@ _EXAMPLES: Final = {
     "duration": "PT1H30M",
     "uuid": "123e4567-e89b-42d3-a456-426614174000",
 }
-_NUMBER: Final = re.compile(r"-?(\d+(\.\d+)?|\.\d+)([eE][-+]?\d{1,4})?", re.ASCII)
-"""The numbers that a browser's number control can hold."""
 _LINE_BREAK: Final = re.compile(r"\r\n?")
 _UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 """Characters that browsers alter or hide. A text that contains one is shown as JSON, with escapes."""
@@ -58,7 +55,7 @@ class FormField(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""
     tag: Literal["input", "select", "textarea"] = "input"
     attributes: dict[str, str] = {}
-    """The HTML attributes that follow from the schema, such as ``type`` and ``min``."""
+    """The HTML attributes that follow from the schema, such as ``type`` and ``inputmode``."""
 
 
 class Control:
@@ -160,15 +157,16 @@ class Control:
         if not text:
             return self._empty()
         if kind == "json":
+            require_unambiguous(text)
             return _compact(text)
         if kind == "choice":
             if text not in self._options:
                 raise ValueError(f"expected one of {', '.join(self._options)}")
             return self._options[text]
         if kind in _NUMERIC:
-            number = _number(text, is_whole=kind == "integer")
+            number = parse_number(text, is_whole=kind == "integer")
             problem = _misfit(replace(self._schema, type="number", format=""), number)
-            value = json.dumps(text) if kind == "decimal" else number
+            value = json.dumps(number) if kind == "decimal" else number
         else:
             value = msgspec.json.encode(text).decode()
             # The formats are checked strictly: a lenient check would let a mistyped time reach the worker.
@@ -231,45 +229,25 @@ def _with_markup(field: FormField, schema: Schema) -> FormField:
         return replace(field, tag="textarea")
     if kind == "date" and not (text and _misfit(Schema(format="date"), json.dumps(text))):
         return replace(field, attributes={"type": "date"})
-    if kind in _NUMERIC and (not text or _is_number(text)):
-        return replace(field, attributes=_number_attributes(schema, is_whole=kind == "integer"))
+    if kind in _NUMERIC:
+        # A browser's number control drops or misreads separators, and the mouse wheel changes its value.
+        attributes = {"type": "text", "inputmode": _keyboard(schema, kind), "autocomplete": "off"}
+        return replace(field, attributes=attributes)
     if schema.format == "password":
         # Otherwise, the browser may fill in the API token that it saved at the sign-in.
         return replace(field, attributes={"type": "password", "autocomplete": "new-password"})
     return replace(field, attributes={"type": "text"})
 
 
-def _number_attributes(schema: Schema, *, is_whole: bool) -> dict[str, str]:
-    """Return the attributes of a number control. HTML has only inclusive bounds."""
-    attributes = {"type": "number", "step": "1" if is_whole else "any"}
-    for name, sign, inclusive, exclusive in (
-        ("min", 1, schema.minimum, schema.exclusive_minimum),
-        ("max", -1, schema.maximum, schema.exclusive_maximum),
-    ):
-        # The sign turns an upper bound into a lower one.
-        bounds = []
-        if inclusive is not None:
-            bounds.append(math.ceil(sign * inclusive) if is_whole else sign * inclusive)
-        if exclusive is not None:
-            bounds.append(math.floor(sign * exclusive) + 1 if is_whole else sign * exclusive)
-        if bounds:
-            attributes[name] = str(sign * max(bounds)).removesuffix(".0")
-    return attributes
+def _keyboard(schema: Schema, kind: Kind) -> str:
+    """Return a number's ``inputmode``. A phone's keypads have no minus sign, so they need a lower bound."""
+    if not any(bound is not None and bound >= 0 for bound in (schema.minimum, schema.exclusive_minimum)):
+        return "text"
+    return "numeric" if kind == "integer" else "decimal"
 
 
 def _is_ticked(text: str | None) -> bool:
     return text in ("true", "on")
-
-
-def _is_number(text: str) -> bool:
-    return bool(_NUMBER.fullmatch(text)) and math.isfinite(float(text))
-
-
-def _number(text: str, *, is_whole: bool) -> str:
-    """Return the JSON text of a number, with all its digits."""
-    if not _is_number(text) or (is_whole and Decimal(text) != int(Decimal(text))):
-        raise ValueError("expected a whole number" if is_whole else "expected a number, such as 12.5")
-    return str(int(Decimal(text)) if is_whole else Decimal(text))
 
 
 def _misfit(schema: Schema, value: str) -> str | None:

@@ -68,7 +68,7 @@ def parse_schema(text: str) -> Schema:
 def resolve(root: Schema, schema: Schema) -> tuple[Schema, bool]:
     """Reduce references and unions to the schema of one type, and return it with whether null is allowed.
 
-    A union of different types is reduced to a schema without a type.
+    A union of different types, other than ``int | float``, is reduced to a schema without a type.
     """
     pending, options = [schema], []
     description, is_unchecked = "", root.is_unchecked
@@ -98,6 +98,9 @@ def resolve(root: Schema, schema: Schema) -> tuple[Schema, bool]:
     elif by_type.keys() == {("number", ""), ("string", "decimal")}:
         # This is Pydantic's Decimal, whose bounds are on the number.
         resolved = replace(by_type["number", ""], type="string", format="decimal")
+    elif by_type.keys() == {("integer", ""), ("number", "")}:
+        # The two types may have different bounds, which the engine checks.
+        resolved = Schema(type="number")
     else:
         resolved = Schema()
     flags = {"is_coercing": root.is_coercing, "is_unchecked": is_unchecked}

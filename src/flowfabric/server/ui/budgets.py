@@ -6,11 +6,9 @@ from typing import Final
 
 from flowfabric.client.budgets import limits_change
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, RemoveBudgetOverridesArgs
-from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPoliciesPage
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
-from flowfabric.server.problems import refused
-from flowfabric.server.request import parse_unsigned
+from flowfabric.server.ui.forms import submitted_limit
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
@@ -45,14 +43,8 @@ async def change_limits(request: PageRequest) -> Dialog:
     dimensions = tuple({**budget.hard_limits, **budget.soft_limits, **budget.usage})
     name = budget.name or budget.budget_id
 
-    def submitted_limit(dimension: str) -> int:
-        limit = parse_unsigned(request.form.get(f"limit.{dimension}", ""), SAFE_INTEGER_MAX)
-        if limit is None:
-            raise refused(400, f"The limit for {dimension} must be a whole number.")
-        return limit
-
     async def act(reason: str) -> FlashMessage:
-        limits = {dimension: submitted_limit(dimension) for dimension in dimensions}
+        limits = {key: submitted_limit(request, f"limit.{key}", f"The limit for {key}") for key in dimensions}
         changed = {key: limit for key, limit in limits.items() if limit != budget.hard_limits.get(key, 0)}
         await request.execute(limits_change(budget, changed, {}, reason))
         return FlashMessage(f"Changed the limits of {name}.")

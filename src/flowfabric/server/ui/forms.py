@@ -1,4 +1,4 @@
-"""The fields of a payload in one of the page's forms, with the submitted values and their errors."""
+"""The fields of the page's forms, with the submitted values and their errors."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.codec import BYTES, JSON
 from flowfabric.server.forms import WHOLE, FormField, InvalidForm, field_errors, form_fields, form_payload
+from flowfabric.server.forms.numbers import parse_limit
 from flowfabric.server.problems import refused
 
 if TYPE_CHECKING:
@@ -108,3 +109,15 @@ class PayloadForm(FieldSet):
             return base64.b64decode("".join(text.split()), validate=True), BYTES
         except ValueError:
             InvalidForm({WHOLE: "expected Base64"}).report()
+
+
+def submitted_limit(request: PageRequest, name: str, label: str) -> int:
+    """Return the limit that was typed into the form's field ``name``.
+
+    Raises:
+        Refused: the text is not a valid limit. The message begins with ``label``.
+    """
+    try:
+        return parse_limit(request.form.get(name, ""))
+    except ValueError as error:
+        raise refused(400, f"{label}: {error}.") from None

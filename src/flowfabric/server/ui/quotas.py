@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.quotas import (
     ChangeQuotaLimitsArgs,
     QuotaPolicyLimits,
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.server.problems import refused
-from flowfabric.server.request import parse_unsigned
+from flowfabric.server.ui.forms import submitted_limit
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
@@ -31,10 +29,7 @@ async def change_quota_limits(request: PageRequest) -> Dialog:
     name = quota.name or quota.quota_policy_id
 
     async def act(reason: str) -> FlashMessage:
-        limits = {field: parse_unsigned(request.form.get(field, ""), SAFE_INTEGER_MAX) for field in LIMITS}
-        for field, label in LIMITS.items():
-            if limits[field] is None:
-                raise refused(400, f"{label} must be a whole number.")
+        limits = {field: submitted_limit(request, field, label) for field, label in LIMITS.items()}
         await request.execute(
             ChangeQuotaLimitsArgs(quota_policy_id=quota.quota_policy_id, reason=reason, **limits)
         )
