@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from flowfabric.contracts.questions import ListQuestionsArgs
+from flowfabric.util.json_text import parse_exact
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -86,8 +88,11 @@ class OpenApproval(msgspec.Struct, frozen=True, kw_only=True):
     """Whether an approver may give other ``arguments``."""
 
 
-def open_approval(info: QuestionInfo) -> OpenApproval:
-    """Convert a stored approval request to an ``OpenApproval``, decoding its timestamps and JSON."""
+def open_approval(info: QuestionInfo, *, is_exact: bool = False) -> OpenApproval:
+    """Convert a stored approval request to an ``OpenApproval``, decoding its timestamps and JSON.
+
+    With ``is_exact``, the answers and the arguments are results of ``parse_exact``.
+    """
     return OpenApproval(
         execution_id=info.execution_id,
         kind=info.execution_kind,
@@ -96,18 +101,21 @@ def open_approval(info: QuestionInfo) -> OpenApproval:
         question=info.question,
         of=list(info.of),
         quorum=info.quorum,
-        answers=[Answer(answer.by, _parsed(answer.payload)) for answer in info.answers],
+        answers=[Answer(answer.by, _parsed(answer.payload, is_exact=is_exact)) for answer in info.answers],
         missing=list(info.missing),
         asked_at=_instant(info.asked_at),
         deadline=None if info.deadline is None else _instant(info.deadline),
         schema=_parsed(info.payload_schema),
-        arguments=_parsed(info.arguments) if info.arguments else None,
+        arguments=_parsed(info.arguments, is_exact=is_exact) if info.arguments else None,
         editable=info.editable,
     )
 
 
 async def open_approvals(
-    execute: Callable[[ListQuestionsArgs], Awaitable[QuestionsPage]], of: str | None
+    execute: Callable[[ListQuestionsArgs], Awaitable[QuestionsPage]],
+    of: str | None,
+    *,
+    is_exact: bool = False,
 ) -> AsyncIterator[OpenApproval]:
     """Yield the open approvals, fetching them page by page.
 
@@ -117,13 +125,17 @@ async def open_approvals(
     while True:
         page = await execute(ListQuestionsArgs(of=of, approvals_only=True, cursor=cursor))
         for info in page.questions:
-            yield open_approval(info)
+            yield open_approval(info, is_exact=is_exact)
         if (cursor := page.next_cursor) is None:
             return
 
 
-def _parsed(text: str) -> Any:
+def _parsed(text: str, *, is_exact: bool = False) -> Any:
     """Parse JSON, or return ``{}`` if it is invalid, so that one bad entry cannot break the whole list."""
+    if is_exact:
+        # Arguments may contain NaN. Those come from Python, so their floats survive the parser below.
+        with suppress(ValueError, RecursionError):
+            return parse_exact(text)
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

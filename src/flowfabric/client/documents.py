@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -13,10 +13,15 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.core.projection import project
+from flowfabric.errors import InvalidInput
+from flowfabric.util.json_text import exact_text, parse_exact
 
 if TYPE_CHECKING:
     from flowfabric.contracts.runs import RunView
     from flowfabric.contracts.steps import RecordedSteps
+
+NO_VALUE: Final = msgspec.Raw(b"null")
+"""The default of a request's field for a user's JSON, which is ``Raw`` so that decoding rounds nothing."""
 
 
 class RunSummary(msgspec.Struct, kw_only=True):
@@ -76,15 +81,32 @@ class StepList(msgspec.Struct):
     next_cursor: str | None
 
 
+def given_json(value: msgspec.Raw, field: str = "input") -> msgspec.Raw | None:
+    """Return the JSON of a request's field, compact and with all its digits, or None if it is null.
+
+    Raises:
+        InvalidInput: the value has invalid text, is nested too deeply, or has a number beyond the range of
+            a float, which most handlers could not decode.
+    """
+    try:
+        if msgspec.json.decode(value) is None:
+            return None
+        return msgspec.Raw(exact_text(parse_exact(value)))
+    except (ValueError, RecursionError) as error:
+        raise InvalidInput(field=field, rule=f"valid JSON ({error})") from error
+
+
 def json_or_bytes(data: bytes | None, encoding: str | None) -> tuple[Any, bytes | None]:
     """Return a stored value as JSON values and None, or as None and its bytes if it is not valid JSON.
+
+    The values are those of ``parse_exact``.
 
     >>> json_or_bytes(b"[1]", "json"), json_or_bytes(b"NaN", "json")
     (([1], None), (None, b'NaN'))
     """
     if data is not None and encoding in (None, JSON, ARGUMENTS):
         with suppress(ValueError, msgspec.DecodeError, RecursionError):
-            return msgspec.json.decode(without_class_tags(data)), None
+            return parse_exact(without_class_tags(data)), None
     return None, data
 
 

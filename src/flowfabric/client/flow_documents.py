@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from flowfabric.client.documents import NO_VALUE, given_json
 from flowfabric.client.flows import Flow, Join, Member, all_of, any_of, quorum
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
@@ -43,7 +44,7 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     """A member in a flow document, with its kind, input and dependencies."""
 
     kind: str
-    input: Any = None
+    input: msgspec.Raw = NO_VALUE
     after: str | list[str] | JoinDocument = msgspec.field(default_factory=list)
     lane: str | None = None
     priority: int | None = None
@@ -102,7 +103,7 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
         member = document.members[name]
         flow.add(
             member.kind,
-            member.input,
+            given_json(member.input),
             after=_join(member, flow.members),
             name=name,
             **submit_options(document_values(member, "member") | {"creator": creator}),

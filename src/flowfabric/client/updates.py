@@ -25,8 +25,10 @@ from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
+from flowfabric.core.payload_marks import without_class_tags
 from flowfabric.core.topics import execution_topic
 from flowfabric.reruns.branches import waiting_for_others
+from flowfabric.util.json_text import exact_text, parse_exact
 from flowfabric.util.sse import END, Message, encoded, heartbeat
 
 if TYPE_CHECKING:
@@ -104,7 +106,7 @@ class Updates:
         async with aclosing(self._read_messages()) as messages:
             async for message in messages:
                 if message is not None:
-                    yield Update(message.name, _content_of(message), message.cursor)
+                    yield Update(message.name, _content_of(message, self._parse), message.cursor)
 
     async def _read_messages(self) -> AsyncGenerator[Message | None, None]:
         """Yield each update message, and yield None whenever no further message is available yet."""
@@ -140,8 +142,29 @@ class Updates:
     async def _execute(self, command: Command[R]) -> R:
         return await self._engine().execute(command, namespace=self._namespace)
 
+    @staticmethod
+    def _parse(data: bytes) -> Any:
+        return decode_value(data, JSON)
 
-def _content_of(message: Message) -> dict[str, Any]:
+
+class ExactUpdates(Updates):
+    """Updates whose notes and frames are results of ``parse_exact``, for a reader that prints them."""
+
+    def __init__(self, engine: Callable[[], AnyEngine], namespace: str, execution_id: str) -> None:
+        async def find() -> str:
+            return execution_id
+
+        super().__init__(engine, namespace, find, None)
+
+    @staticmethod
+    def _parse(data: bytes) -> Any:
+        try:
+            return parse_exact(without_class_tags(data))
+        except (ValueError, RecursionError):  # The frame may contain NaN.
+            return decode_value(data, JSON)
+
+
+def _content_of(message: Message, parse: Callable[[bytes], Any]) -> dict[str, Any]:
     """Convert a message from the server's live route to the content of an ``Update``.
 
     The fields are renamed, and the payload is decoded.
@@ -154,22 +177,24 @@ def _content_of(message: Message) -> dict[str, Any]:
             fields = content["fields"]
             return {
                 "type": fields["frame_type"],
-                "payload": _payload_of(fields),
+                "payload": _payload_of(fields, parse),
                 "attempt": content["attempt_index"],
             }
         case "state" | "ended":
             return {"state": content["public_state"], **content}
+        case "note":
+            return {name: parse(exact_text(value).encode()) for name, value in content.items()}
         case _:
             return content
 
 
-def _payload_of(fields: dict[str, str]) -> Any:
+def _payload_of(fields: dict[str, str], parse: Callable[[bytes], Any]) -> Any:
     if "payload" not in fields:
         return base64.b64decode(fields["payload_base64"])
     if fields["encoding"] == JSON:
         # Another client may have labelled a payload as JSON although it is not valid JSON.
         with suppress(Undecodable):
-            return decode_value(fields["payload"].encode(), JSON)
+            return parse(fields["payload"].encode())
     return fields["payload"] if fields["encoding"] == "utf8" else fields["payload"].encode()
 
 
@@ -286,7 +311,7 @@ class RunSource:
         view = await self._execute(ReadRunArgs(execution_id=self._execution_id))
         if (version := (view.generation, view.notes_version)) != self._notes_version:
             notes = await self._execute(ReadNotesArgs(execution_id=self._execution_id))
-            self._notes, self._notes_version = msgspec.json.decode(notes.document), version
+            self._notes, self._notes_version = parse_exact(notes.document), version
             self._notes_position = notes.position
         return view
 

@@ -1,7 +1,7 @@
 """JSON merge patches (RFC 7396), with which summary-mode frames update a stream's summary document.
 
 ``null`` deletes a member, objects are merged recursively, and any other value replaces the existing value.
-Empty objects and empty arrays are preserved.
+Empty objects, empty arrays and the digits of numbers are preserved.
 
 Because ``null`` deletes a member, a patch uses the string ``__ff_null__`` to store a null value.
 """
@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric import errors
+from flowfabric.util.json_text import parse_exact
 
 NULL_SENTINEL: Final = "__ff_null__"
 MERGE_DEPTH_MAX: Final = 16
@@ -76,7 +77,8 @@ def _replace_sentinels(value: Any, depth: int) -> Any:
 
 def _parse_patch(payload: bytes) -> dict[str, Any]:
     try:
-        patch = _decode(payload)
+        _decode(payload)  # Readers decode the document to floats, so its numbers must be in their range.
+        patch = parse_exact(payload)
     except RecursionError:
         raise _too_deep() from None
     except (msgspec.DecodeError, ValueError) as error:
@@ -88,7 +90,7 @@ def _parse_patch(payload: bytes) -> dict[str, Any]:
 
 def _parse_document(document: bytes) -> dict[str, Any]:
     try:
-        parsed = _decode(document)
+        parsed = parse_exact(document)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise errors.Corruption(field="summary", rule="the stored summary is not JSON") from error
     if not isinstance(parsed, dict):

@@ -5,6 +5,8 @@ Escalations and deadlines are computed from the current time, so they need no ti
 
 from __future__ import annotations
 
+import json
+from decimal import Decimal
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.states import WaitpointState
@@ -83,14 +85,24 @@ def in_words(question: Question, now: int) -> str:
     )
 
 
-def is_same_json(first: object, second: object) -> bool:
-    """Return whether two parsed JSON values are equal. Unlike in Python, ``true`` is not ``1``.
+def is_same_json(first: str | bytes, second: str | bytes) -> bool:
+    """Return whether two JSON texts have the same value. All digits count, and ``true`` is not ``1``.
 
-    >>> is_same_json({"a": [1]}, {"a": [1.0]}), is_same_json([True], [1])
+    >>> is_same_json('{"a": [1]}', '{"a":[1.0]}'), is_same_json("[true]", "[1]")
     (True, False)
+
+    Raises:
+        ValueError, RecursionError: a text is not JSON.
     """
+    try:
+        return _is_same(json.loads(first, parse_float=Decimal), json.loads(second, parse_float=Decimal))
+    except ArithmeticError:  # An exponent is too large even for a Decimal.
+        return first == second
+
+
+def _is_same(first: object, second: object) -> bool:
     if isinstance(first, dict) and isinstance(second, dict):
-        return first.keys() == second.keys() and all(is_same_json(first[key], second[key]) for key in first)
+        return first.keys() == second.keys() and all(_is_same(first[key], second[key]) for key in first)
     if isinstance(first, list) and isinstance(second, list):
-        return len(first) == len(second) and all(map(is_same_json, first, second))
+        return len(first) == len(second) and all(map(_is_same, first, second))
     return first == second and isinstance(first, bool) is isinstance(second, bool)

@@ -37,6 +37,7 @@ from flowfabric.server.password_fields import without_passwords
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Problem, Refused, access_ended, refused, report
 from flowfabric.util.json_members import repeated_member, unknown_member
+from flowfabric.util.json_text import parse_exact
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -328,11 +329,12 @@ class ApiRequest:
         limit, path = self.route.body_bytes_max, self.route.template
         return refused(413, "payload_too_large", limit_bytes=limit, route=path)
 
-    async def json(self, *, has_payload: bool = False) -> dict[str, Any]:
+    async def json(self, *, has_payload: bool = False, is_exact: bool = False) -> dict[str, Any]:
         """Return the body as a JSON object. The result is cached.
 
         Args:
             has_payload: whether a payload sent as an array of numbers may be returned as ``bytes``.
+            is_exact: whether the values are those of ``parse_exact``, because they will be passed on.
 
         Raises:
             Refused: the body is not a JSON object.
@@ -345,12 +347,13 @@ class ApiRequest:
         data, payload = _split_payload(data) if has_payload else (data, {})
         try:
             decoded = msgspec.json.decode(data)
+            document = parse_exact(data) if is_exact else decoded
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise refused(400, "invalid JSON: Bad Request", detail=str(error)) from error
         _require_unambiguous(data, decoded)
         if not isinstance(decoded, dict):
             raise _unprocessable("the body must be an object")
-        self._document = decoded | payload
+        self._document = document | payload
         return self._document
 
     async def document(self, kind: type[T]) -> T:

@@ -12,28 +12,46 @@ const element = (id) => document.getElementById(id);
 const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
 const showStatus = (text) => { element("status").textContent = text; };
 
+// Splits the text of a JSON object into names and the texts of their values. Parsing would round numbers.
+function membersOf(text = "{}") {
+  const members = new Map();
+  let depth = 0, name, start;
+  for (const { 0: token, index } of text.matchAll(/"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\]:,]/g)) {
+    if (depth === 1 && token === ":") start = index + 1;
+    else if (depth === 1 && ",}".includes(token)) {
+      if (start) members.set(name, text.slice(start, index));
+      start = 0;
+    } else if (depth === 1 && !start) name = JSON.parse(token);
+    depth += "{[".includes(token) - "}]".includes(token);
+  }
+  return members;
+}
+
 function readLink() {
   // Move the secret from the address bar into the history entry's state, where it survives a reload.
   const secret = location.hash.slice(1) || history.state || "";
   history.replaceState(secret, "", location.pathname);
   const text = secret.replace(/-/g, "+").replace(/_/g, "/");
   const bytes = Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
-  const link = JSON.parse(new TextDecoder().decode(bytes));
+  const json = new TextDecoder().decode(bytes), link = JSON.parse(json);
+  link.c = membersOf(json).get("c");
   if (!link.e || !link.w || !link.t) throw new Error("incomplete");
   return link;
 }
 
-async function post(path, link, more) {
-  const body = { execution_id: link.e, waitpoint_id: link.w, token: link.t, who: link.p, ...more };
+// The payload is JSON text.
+async function post(path, link, { payload, ...more }) {
+  const body = JSON.stringify({ execution_id: link.e, waitpoint_id: link.w, token: link.t, who: link.p, ...more });
   const response = await fetch(path, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
-    body: JSON.stringify(body),
+    body: payload ? `${body.slice(0, -1)},"payload":${payload}}` : body,
     credentials: "omit",
     cache: "no-store",
     referrerPolicy: "no-referrer",
   });
-  return { status: response.status, body: await response.json() };
+  const text = await response.text();
+  return { status: response.status, body: JSON.parse(text), text };
 }
 
 async function send(link, answer) {
@@ -95,7 +113,7 @@ function showErrors(errors) {
 }
 
 function showForm(link, question) {
-  const choices = Object.entries(link.c || question.choices || {});
+  const choices = [...membersOf(link.c)];
   element("text").hidden = element("text-label").hidden = choices.length > 0 || Boolean(question.fields);
   if (choices.length) {
     for (const [label, payload] of choices) addButton(link, label, () => ({ payload }));
@@ -105,7 +123,7 @@ function showForm(link, question) {
     const buttons = question.is_approval ? [["Approve", true], ["Refuse", false]] : [["Send", null]];
     for (const [label, approved] of buttons) addButton(link, label, () => ({ form: form(), approved }));
   } else {
-    addButton(link, "Send", () => ({ payload: element("text").value }));
+    addButton(link, "Send", () => ({ payload: JSON.stringify(element("text").value) }));
   }
   if (link.p) Object.assign(element("who"), { value: link.p, readOnly: true });
   element("form").addEventListener("submit", (event) => event.preventDefault());
@@ -115,11 +133,12 @@ function showForm(link, question) {
 
 async function begin() {
   const link = readLink();
-  const { status, body } = await post("question", link, {}).catch(() => ({ status: 503 }));
+  const { status, body, text } = await post("question", link, {}).catch(() => ({ status: 503 }));
   if (status === 429 || status >= 500) return "The server is not responding. Please open the link again later.";
   if (status !== 200) return CLOSED;
   if (body.question || link.q) element("question").textContent = body.question || link.q;
   if (!link.n) link.n = body.required_signal_names[0] || "answer";
+  link.c ??= membersOf(text).get("choices");
   link.hasValidators = body.has_validators;
   return body.is_answered ? ANSWERED : showForm(link, body);
 }

@@ -67,8 +67,8 @@ async def list_approvals(request: ApiRequest) -> Response:
         of=request.query("of"), approvals_only=True, cursor=request.query("cursor"), limit=limit
     )
     page = await request.execute(command)
-    approvals = ApprovalsPage([open_approval(info) for info in page.questions], page.next_cursor)
-    return request.respond(approvals)
+    approvals = [open_approval(info, is_exact=True) for info in page.questions]
+    return request.respond(ApprovalsPage(approvals, page.next_cursor))
 
 
 @plain_route(
@@ -81,7 +81,7 @@ async def list_approvals(request: ApiRequest) -> Response:
 )
 async def answer_approval(request: ApiRequest) -> Response:
     """Approve or refuse an open approval. By default, the answer is recorded under the token's name."""
-    execution_id, document = request.path_id("execution_id"), await request.json()
+    execution_id, document = request.path_id("execution_id"), await request.json(is_exact=True)
     answer = AnswerQuestionArgs(
         execution_id=execution_id,
         name=request.path("name"),

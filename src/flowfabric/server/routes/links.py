@@ -15,7 +15,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.codec import encode_value
+from flowfabric.client.documents import NO_VALUE, given_json
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -70,7 +70,7 @@ class LinkAnswer(HeldLink, kw_only=True):
     """An answer sent through a link: the signal name, the payload and the person answering."""
 
     name: str
-    payload: Any = None
+    payload: msgspec.Raw = NO_VALUE
     who: str
     form: dict[str, str] | None = None
     """The submitted values of the question's form fields, used instead of ``payload``."""
@@ -143,22 +143,21 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
     if not answer.who.strip():
         raise errors.InvalidInput(field="who", rule="the name of the person answering")
     if answer.form is None:
-        return await _deliver(request, answer, *encode_value(answer.payload), schema="")
+        payload = bytes(given_json(answer.payload, "payload") or NO_VALUE)
+        return await _deliver(request, answer, payload, schema="")
     _, question = await _open_waitpoint(request, answer)
     if question is None:
         raise _invalid_link()
     try:
         payload = question_payload(question, answer.form, approved=answer.approved)
-        return await _deliver(request, answer, payload, "json", schema=question.payload_schema)
+        return await _deliver(request, answer, payload, schema=question.payload_schema)
     except errors.InvalidInput as error:
         problem = request.report(error, "an answer")
         body = {**problem.body, "field_errors": field_errors(question_fields(question), error)}
         raise Refused(Problem(problem.status, body)) from error
 
 
-async def _deliver(
-    request: ApiRequest, answer: LinkAnswer, payload: bytes, encoding: str, *, schema: str
-) -> Response:
+async def _deliver(request: ApiRequest, answer: LinkAnswer, payload: bytes, *, schema: str) -> Response:
     signal = DeliverSignalArgs(
         execution_id=answer.execution_id,
         waitpoint_id=answer.waitpoint_id,
@@ -168,7 +167,7 @@ async def _deliver(
         source_type=LINK_SOURCE,
         source_identity=answer.who,
         payload=payload,
-        payload_encoding=encoding,
+        payload_encoding="json",
         idempotency_key=f"{LINK_SOURCE}:{hashlib.sha256(answer.token.encode()).hexdigest()[:TOKEN_DIGEST_CHARS]}",
         waitpoint_token=WaitpointToken(answer.token),
     )

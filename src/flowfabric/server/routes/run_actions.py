@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from starlette.responses import Response
 
-from flowfabric import errors
 from flowfabric.client.corrections import InputForm
-from flowfabric.client.documents import RunAnswer, run_document
-from flowfabric.codec import Unencodable, encode_message
+from flowfabric.client.documents import NO_VALUE, RunAnswer, run_document
+from flowfabric.codec import encode_message
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs
@@ -33,7 +32,7 @@ class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
     """The options for replaying a run. An input that is not null replaces the stored input."""
 
     reason: str | None = None
-    input: Any = None
+    input: msgspec.Raw = NO_VALUE
     input_base64: bytes | None = None
     keep_journal: bool = False
     trust_journal: bool = False
@@ -72,12 +71,8 @@ async def replay_run(request: ApiRequest) -> Response:
     value = given_input(options.input, options.input_base64)
     new: Mapping[str, Any] = {}
     if value is not None:
-        try:
-            encoded = encode_message(value)
-        except Unencodable as error:
-            raise errors.InvalidInput(field="input", rule=str(error)) from error
         run = await request.execute(ReadRunArgs(execution_id=execution_id, with_input=True))
-        new = InputForm.of(run).like_stored(*encoded)
+        new = InputForm.of(run).like_stored(*encode_message(value))
     await request.execute(
         ReplayExecutionArgs(
             execution_id=execution_id,

@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.client.documents import RunAnswer, run_document
+from flowfabric.client.documents import NO_VALUE, RunAnswer, given_json, run_document
 from flowfabric.client.flow_documents import FlowDocument, build_flow
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
 from flowfabric.client.submissions import Submissions
-from flowfabric.codec import Unencodable
 from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.check import check
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
@@ -35,7 +33,7 @@ from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from flowfabric.server.request import ApiRequest
 
@@ -48,7 +46,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     """A run to submit: its kind, its input and the submission options."""
 
     kind: str
-    input: Any = None
+    input: msgspec.Raw = NO_VALUE
     input_base64: bytes | None = None
     """Binary input, used instead of ``input`` for a handler that takes bytes."""
     lane: str | None = None
@@ -220,31 +218,20 @@ async def _creation(request: ApiRequest, document: RunDocument, position: int = 
     # This document's deadline is a timestamp, which may be beyond the range of a datetime.
     deadline_at = values.pop("deadline")
     submissions = Submissions({}, request.own_namespace)
-    with refusing_unencodable():
-        [command] = await submissions.creations(
-            request.engine, document.kind, [value], submit_options(values)
-        )
+    [command] = await submissions.creations(request.engine, document.kind, [value], submit_options(values))
     return msgspec.structs.replace(command, execution_deadline_at=deadline_at)
 
 
-def given_input(value: Any, data: bytes | None) -> Any:
+def given_input(text: msgspec.Raw, data: bytes | None) -> msgspec.Raw | bytes | None:
     """Return a document's ``input`` or its ``input_base64``.
 
     Raises:
-        InvalidInput: the document has both.
+        InvalidInput: the document has both, or its ``input`` is invalid.
     """
+    value = given_json(text)
     if value is not None and data is not None:
         raise errors.InvalidInput(field="input", rule="one of input and input_base64")
     return value if data is None else data
-
-
-@contextmanager
-def refusing_unencodable() -> Iterator[None]:
-    """Convert an ``Unencodable`` raised inside the block to an ``InvalidInput`` for the input."""
-    try:
-        yield
-    except Unencodable as error:
-        raise errors.InvalidInput(field="input", rule=str(error)) from error
 
 
 async def wait_for_run(request: ApiRequest, execution_id: str, *, with_input: bool = False) -> RunView:

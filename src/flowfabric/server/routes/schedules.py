@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import asdict
 from starlette.responses import Response
 
+from flowfabric.client.documents import NO_VALUE, given_json
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.schedules import schedule_creation
 from flowfabric.contracts.budgets import AmountByDimension
@@ -32,7 +33,6 @@ from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.auth import Role
 from flowfabric.server.routes.budgets import OverrideRemoval
-from flowfabric.server.routes.runs import refusing_unencodable
 from flowfabric.server.routing import (
     CURSOR,
     EXECUTION_BODY_BYTES,
@@ -61,7 +61,7 @@ class ScheduleDocument(TimingDocument):
 
     name: Name
     kind: Name
-    input: Any = None
+    input: msgspec.Raw = NO_VALUE
     lane: str | None = None
     priority: int | None = None
     tags: Tags | None = None
@@ -121,16 +121,15 @@ async def list_schedules(request: ApiRequest) -> Response:
 async def create_schedule(request: ApiRequest) -> Response:
     """Create a schedule. Repeating the request changes nothing."""
     document = await request.document(ScheduleDocument)
-    with refusing_unencodable():
-        creation = await schedule_creation(
-            request.engine,
-            request.own_namespace,
-            document.name,
-            document.timing(),
-            handler=document.kind,
-            value=document.input,
-            options=submit_options(document_values(document, "schedule")),
-        )
+    creation = await schedule_creation(
+        request.engine,
+        request.own_namespace,
+        document.name,
+        document.timing(),
+        handler=document.kind,
+        value=given_json(document.input),
+        options=submit_options(document_values(document, "schedule")),
+    )
     outcome = await request.execute(creation)
     return request.respond(outcome, 201 if outcome.changed else 200)
 

@@ -99,8 +99,8 @@ class CallQuestion:
         rest = (
             b"{" + b",".join(json.dumps(name).encode() + b":" + one for name, one in members.items()) + b"}"
         )
-        parsed = json.loads(without_marks(given, ARGUMENTS))
-        return rest, None if parsed is None or is_same_json(parsed, json.loads(self.shown)) else given
+        plain = without_marks(given, ARGUMENTS)
+        return rest, None if plain == b"null" or is_same_json(plain, self.shown) else given
 
 
 def question_about(

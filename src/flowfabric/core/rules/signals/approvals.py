@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -53,6 +52,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
     reopen_waitpoint,
     valid_token,
 )
+from flowfabric.util.json_text import exact_text, parse_exact
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -179,8 +179,9 @@ def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes 
 def _with_arguments(question: Question, payload: bytes) -> Question:
     """Compare an approval with the current arguments of its call, and return the question after any edit."""
     try:
-        given = json.loads(without_marks(payload, "json")).get("arguments")
-        is_same = given is not None and is_same_json(given, json.loads(question.arguments))
+        arguments = parse_exact(without_marks(payload, "json")).get("arguments")
+        given = None if arguments is None else exact_text(arguments)
+        is_same = given is not None and is_same_json(given, question.arguments)
     except (ValueError, RecursionError):
         raise errors.InvalidInput(field="payload", rule="$.arguments: expected an object") from None
     if given is None and question.edited:
@@ -191,7 +192,7 @@ def _with_arguments(question: Question, payload: bytes) -> Question:
     if not question.editable:
         rule = "$.arguments: these arguments cannot be edited; approve them as they are, or refuse"
         raise errors.InvalidInput(field="payload", rule=rule)
-    return replace(question, edited=json.dumps(given, separators=(",", ":")), votes=())
+    return replace(question, edited=given, votes=())
 
 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
