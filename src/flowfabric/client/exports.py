@@ -1,4 +1,4 @@
-"""Exporting runs as JSON Lines or CSV, for the server and the command line.
+"""Exporting runs as JSON Lines or as CSV for programs or spreadsheets, for the server and the command line.
 
 An export holds one page of ids and one batch of runs at a time, so its memory does not grow with its length.
 """
@@ -6,6 +6,7 @@ An export holds one page of ids and one batch of runs at a time, so its memory d
 from __future__ import annotations
 
 import asyncio
+import codecs
 import csv
 import io
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -13,9 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from flowfabric import errors
+from flowfabric.client import spreadsheets
 from flowfabric.client.documents import RunAnswer, run_document
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ServerTimeArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
@@ -30,6 +33,7 @@ BATCH_BYTES: Final = 2 * 1024 * 1024
 """The size that a batch aims for. Sizes are unknown before the read, so the last batch predicts them."""
 COLUMNS: Final = RunAnswer.__struct_fields__
 JSON_COLUMNS: Final = frozenset({"tags", "running_steps", "input", "result"})
+TIME_COLUMNS: Final = frozenset({"created_at", "completed_at"})
 FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r")
 """The first characters that make a spreadsheet evaluate a cell."""
 
@@ -38,6 +42,7 @@ class ExportFormat(NamedTuple):
     """A file format for exports."""
 
     media_type: str
+    extension: str
     header: bytes
     encode: Callable[[RunAnswer], bytes]
     failure_mark: bytes
@@ -95,6 +100,19 @@ def _csv_line(run: RunAnswer) -> bytes:
     return _csv_row(_cell(name, getattr(run, name)) for name in COLUMNS)
 
 
+def _spreadsheet_line(run: RunAnswer) -> bytes:
+    cells = []
+    for name in COLUMNS:
+        value = getattr(run, name)
+        if name in TIME_COLUMNS:
+            cells.append(shown_time(value).replace(" ", "T"))
+        elif name in JSON_COLUMNS or isinstance(value, int):
+            cells.append(spreadsheets.json_cell(_cell(name, value)))
+        else:
+            cells.append(spreadsheets.text_cell(_cell(name, value)))
+    return spreadsheets.row(cells)
+
+
 def _cell(name: str, value: Any) -> str:
     if name not in JSON_COLUMNS:
         value = msgspec.to_builtins(value)
@@ -109,7 +127,14 @@ def _csv_row(cells: Iterable[str]) -> bytes:
     return row.getvalue().encode()
 
 
+_CSV_FAILURE: Final = b'"error: the export is incomplete'
 FORMATS: Final = {
-    "jsonl": ExportFormat("application/x-ndjson", b"", _json_line, b'{"error":"the export is incomplete'),
-    "csv": ExportFormat("text/csv", _csv_row(COLUMNS), _csv_line, b'"error: the export is incomplete'),
+    "jsonl": ExportFormat(
+        "application/x-ndjson", "jsonl", b"", _json_line, b'{"error":"the export is incomplete'
+    ),
+    "csv": ExportFormat("text/csv", "csv", _csv_row(COLUMNS), _csv_line, _CSV_FAILURE),
+    # Without the byte-order mark, Excel reads the file in the system's legacy encoding.
+    "spreadsheet": ExportFormat(
+        "text/csv", "csv", codecs.BOM_UTF8 + spreadsheets.row(COLUMNS), _spreadsheet_line, _CSV_FAILURE
+    ),
 }

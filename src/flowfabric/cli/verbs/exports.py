@@ -46,9 +46,9 @@ async def export(arguments: Namespace) -> int:
 
 
 def _write(data: bytes, format_name: str) -> None:
-    """Write UTF-8 bytes to standard output. On a terminal, escape control characters first."""
+    """Write UTF-8 bytes to standard output. A terminal gets escapes and no byte-order mark."""
     if sys.stdout.isatty():
         escape = escape_json if format_name == "jsonl" else escape_lines
-        data = "\n".join(map(escape, data.decode().replace("\r\n", "\n").split("\n"))).encode()
+        data = "\n".join(map(escape, data.decode("utf-8-sig").replace("\r\n", "\n").split("\n"))).encode()
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()

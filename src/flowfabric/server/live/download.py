@@ -35,8 +35,8 @@ class DownloadResponse(Response):
         first: Chunk,
         chunks: AsyncGenerator[Chunk, None],
         file_format: ExportFormat,
-        file_name: str,
     ) -> None:
+        file_name = f"runs.{file_format.extension}"
         headers = {**STREAM_HEADERS, "Content-Disposition": f'attachment; filename="{file_name}"'}
         super().__init__(media_type=file_format.media_type, headers=headers)
         del self.headers["content-length"]

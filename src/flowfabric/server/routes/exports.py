@@ -42,4 +42,4 @@ async def export_response(
         raise errors.InvalidInput(field="format", value=repr(format[:64]), rule=" or ".join(FORMATS))
     request.service.require_open()
     chunks = export_runs(request.execute, criteria, FORMATS[format])
-    return DownloadResponse(request, await anext(chunks), chunks, FORMATS[format], f"runs.{format}")
+    return DownloadResponse(request, await anext(chunks), chunks, FORMATS[format])
