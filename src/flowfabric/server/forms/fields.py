@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from contextlib import suppress
 from typing import Final, Literal
 
 import msgspec
@@ -15,6 +14,7 @@ from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.server.forms.numbers import parse_number, require_unambiguous
 from flowfabric.server.forms.schemas import NULL, Limits, Schema, resolve
 from flowfabric.util.json_members import repeated_member
+from flowfabric.util.json_text import indented
 
 Kind = Literal["text", "integer", "number", "decimal", "date", "boolean", "choice", "json", "hidden"]
 
@@ -264,9 +264,7 @@ def _plain(value: str) -> str:
 
 
 def _indented(value: str) -> str:
-    text = without_class_tags(value.encode()).decode()
-    with suppress(msgspec.DecodeError, RecursionError):  # Stored values may contain NaN.
-        text = msgspec.json.format(text)
+    text = indented(without_class_tags(value.encode()).decode())
     return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", _LINE_BREAK.sub("\n", text))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
@@ -21,12 +22,18 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PREFIX: Final = "answer"
+ARGUMENTS_CHARS_SHOWN: Final = 400_000
+"""The length of all calls' arguments at which a page ends. Each card shows its arguments in full."""
 
 
 @page("inbox", "inbox", "list_questions", query=("cursor",))
 async def inbox(request: PageRequest) -> Context:
     """Show a page of open questions, earliest deadline first."""
     listed = await request.read(ListQuestionsArgs(cursor=request.query("cursor")))
+    lengths = accumulate(len(question.arguments) for question in listed.questions)
+    fitting = max(1, sum(length <= ARGUMENTS_CHARS_SHOWN for length in lengths))
+    if fitting < len(listed.questions):
+        listed = await request.read(ListQuestionsArgs(cursor=request.query("cursor"), limit=fitting))
     return {"listed": listed, "form_of": form_of}
 
 
