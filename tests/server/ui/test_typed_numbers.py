@@ -103,7 +103,27 @@ async def test_a_link_refuses_an_ambiguous_amount_and_reads_a_comma(client, ff, 
     assert "27.000 is ambiguous" in response.json()["field_errors"]["amount"]
     response = await client.post("/w/answer", json=answer | {"form": {"amount": "4,50"}})
     await run.result()
-    assert paid == ["4.50"]
+    assert (paid, response.json()["recorded"]) == (["4.50"], "Recorded: Amount 4.50")
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes", "message"),
+    [
+        (
+            "approved",
+            {"answer.amount": "1.250,00", "by": "ada"},
+            "Approved: Refund? Recorded: Amount 1250.00<",
+        ),
+        ("edited", {"answer.arguments.amount": "4,50"}, "? Recorded: Amount 4.50<"),
+        ("edited", {"answer.arguments.amount": "1," + "1" * 400}, "111…<"),
+    ],
+    ids=["answer", "argument", "long"],
+)
+async def test_the_inbox_says_how_a_number_was_read(client, ff, sim, *, kind, changes, message):
+    await ff.submit(kind)
+    await sim.settle()
+    await (await open_form(client, "/ui/inbox")).send(client, {"pressed": "Approve", **changes})
+    assert message in (await client.get("/ui/inbox")).text
 
 
 @pytest.mark.parametrize("subject", ["budget", "quota"])

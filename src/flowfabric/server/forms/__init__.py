@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from flowfabric.server.forms.fields import FormField
 from flowfabric.server.forms.payloads import WHOLE, InvalidForm, field_errors, form_fields, form_payload
-from flowfabric.server.forms.questions import is_outdated, question_fields, question_payload
+from flowfabric.server.forms.questions import is_outdated, question_fields, question_payload, recorded_numbers
 
 __all__ = [
     "WHOLE",
@@ -20,4 +20,5 @@ __all__ = [
     "is_outdated",
     "question_fields",
     "question_payload",
+    "recorded_numbers",
 ]

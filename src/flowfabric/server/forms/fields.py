@@ -28,7 +28,7 @@ _KINDS: Final[dict[str, Kind]] = {
     "boolean": "boolean",
 }
 _STRING_KINDS: Final[dict[str, Kind]] = {"decimal": "decimal", "date": "date"}
-_NUMERIC: Final = ("integer", "number", "decimal")
+NUMERIC: Final = ("integer", "number", "decimal")
 _EXAMPLES: Final = {
     # A datetime-local control is not used, because it has neither a time zone nor microseconds.
     "date-time": "2027-01-31T09:30:00+01:00",
@@ -163,7 +163,7 @@ class Control:
             if text not in self._options:
                 raise ValueError(f"expected one of {', '.join(self._options)}")
             return self._options[text]
-        if kind in _NUMERIC:
+        if kind in NUMERIC:
             number = parse_number(text, is_whole=kind == "integer")
             problem = _misfit(replace(self._schema, type="number", format=""), number)
             value = json.dumps(number) if kind == "decimal" else number
@@ -229,7 +229,7 @@ def _with_markup(field: FormField, schema: Schema) -> FormField:
         return replace(field, tag="textarea")
     if kind == "date" and not (text and _misfit(Schema(format="date"), json.dumps(text))):
         return replace(field, attributes={"type": "date"})
-    if kind in _NUMERIC:
+    if kind in NUMERIC:
         # A browser's number control drops or misreads separators, and the mouse wheel changes its value.
         attributes = {"type": "text", "inputmode": _keyboard(schema, kind), "autocomplete": "off"}
         return replace(field, attributes=attributes)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric.errors import InvalidInput
-from flowfabric.server.forms.fields import FormField
+from flowfabric.server.forms.fields import NUMERIC, FormField
 from flowfabric.server.forms.payloads import WHOLE, Form, InvalidForm, Member, members_of, object_of
 from flowfabric.server.forms.schemas import NULL, Schema, parse_schema, resolve
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 SEEN: Final = "arguments_seen"
 """The name of the hidden field that identifies the arguments that a form has shown."""
+RECORDED_CHARS_MAX: Final = 150
 
 
 def question_fields(question: QuestionInfo) -> list[FormField]:
@@ -69,6 +70,24 @@ def question_payload(question: QuestionInfo, submitted: Mapping[str, str], *, ap
     added = {"approved": json.dumps(approved), **texts}
     members = members_of(answer) | {name: Member(f'"{name}"', text) for name, text in added.items()}
     return object_of(members).encode()
+
+
+def recorded_numbers(question: QuestionInfo, payload: bytes) -> str:
+    """Return a sentence with the numbers in a result of ``question_payload``, or "" if it has none.
+
+    Numbers are the only values that a form interprets, so the person is told how they were read.
+    """
+    values = {WHOLE: Member("", text := payload.decode()), **members_of(text)}
+    if question.arguments and "arguments" in values:
+        values |= {f"arguments.{name}": one for name, one in members_of(values["arguments"].value).items()}
+    numbers = " · ".join(
+        field.label + " " + values[field.name].value.strip('"')
+        for field in question_fields(question)
+        if field.kind in NUMERIC and field.name in values and values[field.name].value != NULL
+    )
+    if len(numbers) > RECORDED_CHARS_MAX:
+        numbers = numbers[:RECORDED_CHARS_MAX] + "…"
+    return numbers and f"Recorded: {numbers}"
 
 
 def is_outdated(question: QuestionInfo, submitted: Mapping[str, str]) -> bool:

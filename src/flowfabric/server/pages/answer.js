@@ -5,6 +5,7 @@
 const CLOSED = "This question is closed, or this link is not valid any more.";
 const ANSWERED = "This question has already been answered. Nothing was changed.";
 const UNCHECKED = "Thank you. Your answer was received. Its fields are checked once enough people have answered.";
+const INVALID = "Nothing was recorded. Correct the marked fields, and answer again.";
 const NOT_SENT = "Your answer may not have been received. Please send it again.";
 
 const controls = new Map(); // field name -> element
@@ -63,11 +64,16 @@ async function send(link, answer) {
   if (!element("form").reportValidity()) return "";
   const { status, body } = await post("answer", link, { name: link.n, who, ...answer });
   showErrors(body.field_errors || {});
+  if (document.querySelector("[aria-invalid=true]")) return INVALID;
   if (status === 400 && body.details && body.details.field === "payload") {
     return `This answer is not valid. ${body.details.rule}`;
   }
   if (status === 429 || status >= 500) return NOT_SENT;
   element("form").hidden = true;
+  if (status === 200 && !body.duplicate) {
+    const decision = { true: "You approved.", false: "You refused." }[answer.approved];
+    element("recorded").textContent = [decision, body.recorded].filter(Boolean).join("\n");
+  }
   if (status === 200 && link.hasValidators && body.effect === "appended_to_waitpoint") return UNCHECKED;
   if (status === 200 && !body.duplicate) return "Thank you. Your answer was received.";
   if (status === 200 || body.code === "idempotency_conflict") return ANSWERED;

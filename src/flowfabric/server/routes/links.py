@@ -29,7 +29,13 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.tokens import personal_token
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.server.forms import FormField, field_errors, question_fields, question_payload
+from flowfabric.server.forms import (
+    FormField,
+    field_errors,
+    question_fields,
+    question_payload,
+    recorded_numbers,
+)
 from flowfabric.server.problems import Problem, Refused, refused
 from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import PageText, plain_route, route
@@ -93,11 +99,13 @@ class Question(msgspec.Struct, omit_defaults=True):
     """Whether the handler may reject an answer even though its fields are valid."""
 
 
-class Received(msgspec.Struct):
+class Received(msgspec.Struct, omit_defaults=True):
     """The outcome of delivering an answer or a signal."""
 
     duplicate: bool
     effect: str | None
+    recorded: str = ""
+    """For a link's form, a sentence that tells the person how its numbers were read."""
 
 
 @route("GET", "/w/", None, ignores_query=True, statuses={200: PageText})
@@ -144,20 +152,23 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
         raise errors.InvalidInput(field="who", rule="the name of the person answering")
     if answer.form is None:
         payload = bytes(given_json(answer.payload, "payload") or NO_VALUE)
-        return await _deliver(request, answer, payload, schema="")
+        return await _deliver(request, answer, payload)
     _, question = await _open_waitpoint(request, answer)
     if question is None:
         raise _invalid_link()
     try:
         payload = question_payload(question, answer.form, approved=answer.approved)
-        return await _deliver(request, answer, payload, schema=question.payload_schema)
+        recorded = recorded_numbers(question, payload)
+        return await _deliver(request, answer, payload, schema=question.payload_schema, recorded=recorded)
     except errors.InvalidInput as error:
         problem = request.report(error, "an answer")
         body = {**problem.body, "field_errors": field_errors(question_fields(question), error)}
         raise Refused(Problem(problem.status, body)) from error
 
 
-async def _deliver(request: ApiRequest, answer: LinkAnswer, payload: bytes, *, schema: str) -> Response:
+async def _deliver(
+    request: ApiRequest, answer: LinkAnswer, payload: bytes, *, schema: str = "", recorded: str = ""
+) -> Response:
     signal = DeliverSignalArgs(
         execution_id=answer.execution_id,
         waitpoint_id=answer.waitpoint_id,
@@ -172,16 +183,16 @@ async def _deliver(request: ApiRequest, answer: LinkAnswer, payload: bytes, *, s
         waitpoint_token=WaitpointToken(answer.token),
     )
     try:
-        return received(await send_answer(request, signal, schema))
+        return received(await send_answer(request, signal, schema), recorded)
     except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
         # Raise the same error for every invalid link, so that a caller without a valid token learns nothing.
         raise _invalid_link() from error
 
 
-def received(outcome: DeliverSignalResult) -> Response:
+def received(outcome: DeliverSignalResult, recorded: str = "") -> Response:
     """Return the response that reports the outcome of a signal delivery."""
     effect = None if isinstance(outcome, SignalDuplicate) else outcome.effect
-    body = Received(duplicate=effect is None, effect=effect)
+    body = Received(duplicate=effect is None, effect=effect, recorded=recorded)
     return Response(msgspec.json.encode(body), media_type=JSON, headers=NO_STORE)
 
 

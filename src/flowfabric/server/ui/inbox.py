@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
-from flowfabric.server.forms import is_outdated, question_fields, question_payload
+from flowfabric.server.forms import is_outdated, question_fields, question_payload, recorded_numbers
 from flowfabric.server.problems import refused
 from flowfabric.server.routing import DATA_BODY_BYTES
 from flowfabric.server.ui.forms import FieldSet
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 PREFIX: Final = "answer"
+SUBJECT_CHARS_MAX: Final = 120
 ARGUMENTS_CHARS_SHOWN: Final = 400_000
 """The length of all calls' arguments at which a page ends. Each card shows its arguments in full."""
 
@@ -65,7 +66,7 @@ async def answer(request: PageRequest) -> Response:
         )
     form = form_of(question, request.form)
     try:
-        summary = await _send(request, question, form.values or {})
+        message = await _send(request, question, form.values or {})
     except errors.InvalidInput as error:
         status, problem = describe_error(request, error)
         if error.field == "payload":
@@ -73,14 +74,14 @@ async def answer(request: PageRequest) -> Response:
         if is_outdated(question, form.values or {}):
             form = form_of(question)
             problem = "The arguments have been edited since this form was opened. These are the current ones."
-        else:
-            form.reject(error)
+        elif form.reject(error):
+            problem = "Nothing was recorded. Correct the marked fields, and answer again."
         return request.render("answer", status, question=question, form=form, problem=problem, namespaces=())
-    return request.go_back(FlashMessage(f"{summary}: {question.question or question.name}"))
+    return request.go_back(FlashMessage(message))
 
 
 async def _send(request: PageRequest, question: QuestionInfo, submitted: Mapping[str, str]) -> str:
-    """Deliver the answer, and return the words that report it."""
+    """Deliver the answer, and return the message that reports it."""
     pressed = request.form.get("pressed", "")
     if pressed in question.choices:
         summary, payload = f"Answered “{pressed}”", question.choices[pressed].encode()
@@ -98,4 +99,10 @@ async def _send(request: PageRequest, question: QuestionInfo, submitted: Mapping
         execution_id=question.execution_id, name=question.waitpoint_id, by=by, payload=payload
     )
     await send_answer(request, command, question.payload_schema)
-    return summary
+    subject = question.question or question.name
+    recorded = "" if question.choices else recorded_numbers(question, payload)
+    if not recorded:
+        return f"{summary}: {subject}"
+    # A message is cut at its end, which must not happen in the middle of a number.
+    subject = subject if len(subject) <= SUBJECT_CHARS_MAX else subject[:SUBJECT_CHARS_MAX] + "…"
+    return f"{summary}: {subject}{'' if subject[-1] in '.?!…' else '.'} {recorded}"
