@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 import shutil
 import sys
 from typing import TYPE_CHECKING, Any, Final
@@ -78,7 +79,7 @@ def print_json(value: Any) -> None:
     """Print a JSON document on one line, and flush standard output."""
     text = msgspec.json.encode(to_wire(value)).decode()
     if not text.isascii() and codecs.lookup(sys.stdout.encoding or "ascii").name != "utf-8":
-        text = json.dumps(json.loads(text), separators=(",", ":"))  # escapes non-ASCII characters
+        text = re.sub(r"[^\x00-\x7f]+", lambda found: json.dumps(found[0])[1:-1], text)
     sys.stdout.write(escape_json(text) + "\n")
     sys.stdout.flush()
 

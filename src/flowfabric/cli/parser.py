@@ -204,8 +204,8 @@ def _reading_verbs(verbs: Any) -> None:
 
     summary = "write the executions that match a filter to standard output, with their inputs and results"
     verb = _verb(verbs, "export", summary, "exports:export", writes=False)
-    text = "jsonl (one JSON object per line) or csv"
-    verb.add("--format FORMAT", text, choices=("jsonl", "csv"), default="jsonl", shown="jsonl")
+    text = "jsonl (one JSON object per line), csv or spreadsheet"
+    verb.add("--format FORMAT", text, choices=("jsonl", "csv", "spreadsheet"), default="jsonl", shown="jsonl")
     _filter_options(verb, by_reason=True)
 
     summary = "show an execution's state, running steps, result or error, failed children and last steps"

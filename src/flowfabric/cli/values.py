@@ -79,7 +79,7 @@ def choice(text: str) -> tuple[str, Any]:
     >>> choice('Yes={"approved": true}')
     ('Yes', {'approved': True})
     """
-    import msgspec
+    from flowfabric.util.json_text import parse_exact
 
     label, equals, value = text.partition("=")
     if not equals:
@@ -87,7 +87,7 @@ def choice(text: str) -> tuple[str, Any]:
     data = value.encode("utf-8", "surrogateescape")
     if (fault := _json_error(data)) is not None:
         raise ArgumentTypeError(f"the value of {label!r} {fault[1]}")
-    return label, msgspec.json.decode(data)
+    return label, parse_exact(data)
 
 
 def names(text: str) -> tuple[str, ...]:
@@ -259,12 +259,12 @@ def _file_bytes(path: str, bytes_max: int | None = None) -> bytes:
 
 
 def decoded_json(data: bytes | None, encoding: str | None) -> Any:
-    """Decode a JSON payload. Return None if the payload is absent or is not JSON."""
-    import msgspec
+    """Decode a JSON payload for printing, with all its digits. Return None if it is absent or is not JSON."""
+    from flowfabric.util.json_text import parse_exact
 
     if data is None or encoding == "bytes":
         return None
     try:
-        return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return parse_exact(data)
+    except (ValueError, RecursionError):
         return None

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from flowfabric import Task
-from flowfabric.server.ui import inbox
+from flowfabric.server.ui import formats, inbox
+from tests.digits import NUMBERS, OUT_OF_RANGE
 from tests.server.links import PUBLIC, held
 from tests.server.shop import address_of
 from tests.server.ui.html_forms import open_form
@@ -34,6 +35,16 @@ def links(ff, monkeypatch):
         )
 
     return links
+
+
+def test_a_deep_payload_is_shown_whole_without_indentation():
+    assert formats.payload(TEXT.encode()) == TEXT
+
+
+@pytest.mark.parametrize("value", [NUMBERS, OUT_OF_RANGE], ids=len)
+def test_payloads_and_answers_are_shown_with_their_digits(value):
+    assert "".join(formats.payload(value.encode()).split()) == value
+    assert formats.remarks(f'{{"approved":true,"amounts":{value}}}') == f"amounts {value}"
 
 
 async def test_the_replay_dialog_shows_a_deep_input_without_indentation(client, ff, sim):

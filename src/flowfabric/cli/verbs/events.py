@@ -11,7 +11,7 @@ from flowfabric.cli.exits import OK, UsageError
 from flowfabric.cli.output import print_each, print_note, print_result, printable, shown_payload
 from flowfabric.cli.session import open_engine
 from flowfabric.client.runs import Run
-from flowfabric.client.updates import Update
+from flowfabric.client.updates import ExactUpdates, Update
 from flowfabric.contracts.events import (
     FROM_NOW,
     FROM_START,
@@ -26,6 +26,7 @@ from flowfabric.contracts.events import (
 )
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
+from flowfabric.util.json_text import exact_builtins
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -123,8 +124,8 @@ async def tail(arguments: Namespace) -> int:
         run = Run[Any](lambda: engine, arguments.execution_id, arguments.namespace)
         await run.view()
         if arguments.all:
-            async for update in run.follow():
-                print_result(arguments, msgspec.to_builtins(update), _update_line(update))
+            async for update in ExactUpdates(lambda: engine, arguments.namespace, arguments.execution_id):
+                print_result(arguments, exact_builtins(update), _update_line(update))
             return OK
         async for frame in run.stream(arguments.attempt):
             at, kind = shown_time(int(frame.id.partition("-")[0])), frame.fields.get("frame_type", "")

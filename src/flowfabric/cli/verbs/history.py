@@ -13,6 +13,7 @@ from flowfabric.client.documents import step_list
 from flowfabric.contracts.logs import LogRecord, ReadLogsArgs
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, StepOrder
 from flowfabric.core.instants import shown_time
+from flowfabric.util.json_text import exact_builtins
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -33,7 +34,7 @@ async def list_steps(arguments: Namespace) -> int:
     if not (page.steps or arguments.json):
         print_note("no step has returned yet; 'show' lists the steps that are running")
     lines = step_lines(page.steps) if page.steps else []
-    return print_page(arguments, msgspec.to_builtins(step_list(page)), lines, page.next_cursor)
+    return print_page(arguments, exact_builtins(step_list(page)), lines, page.next_cursor)
 
 
 def step_lines(steps: Iterable[RecordedStep]) -> list[str]:

@@ -14,6 +14,7 @@ from flowfabric.cli.verbs.worker import load_app
 from flowfabric.client.declarations import declaration_view, read_declarations
 from flowfabric.client.run_calls import Sender
 from flowfabric.contracts.declarations import DeclarationInfo
+from flowfabric.util.json_text import indented
 from flowfabric.worker.declarations import declaration_of
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ def print_document(arguments: Namespace) -> int:
         from flowfabric.server.runs_openapi import runs_document
 
     declarations = run(_published(arguments)) if arguments.app is None else _declared_by(arguments.app)
-    print(json.dumps(runs_document(map(declaration_view, declarations)), indent=2))
+    print(indented(json.dumps(runs_document(map(declaration_view, declarations)))))
     if not declarations:
         print_note(
             "no handlers were found, so inputs and results are untyped; name an app, or start a worker"

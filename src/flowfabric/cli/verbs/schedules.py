@@ -24,6 +24,7 @@ from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.cli.verbs.submissions import flag_options
 from flowfabric.client.cron import Cron, Every
+from flowfabric.client.documents import given_json
 from flowfabric.client.schedules import Schedule, all_schedules, schedule_creation, view_of
 from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.schedules import DeleteScheduleArgs, DescribeScheduleArgs, ScheduleTiming
@@ -106,7 +107,7 @@ async def _create(arguments: Namespace) -> None:
     if arguments.first is None:
         raise UsageError("missing argument. Usage: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
-    value = msgspec.json.decode(json_payload(arguments.second or "null", "the input"))
+    value = given_json(msgspec.Raw(json_payload(arguments.second or "null", "the input")))
     options = flag_options(arguments, "schedule")
     async with open_engine(arguments, create=True) as engine:
         creation = await schedule_creation(

@@ -135,7 +135,7 @@ async def show(arguments: Namespace) -> int:
         "run": run_to_wire(report.run),
         "input": decoded_json(report.input, None),
         "required_capabilities": list(report.snapshot.required_capabilities),
-        "notes": msgspec.json.decode(report.notes),
+        "notes": decoded_json(report.notes, None),
         "journal": [{name: getattr(entry, name) for name in ENTRY_FIELDS} for entry in report.journal],
     }
     lines = [*field_lines(_fields(report, now)), "", *_why(report)]

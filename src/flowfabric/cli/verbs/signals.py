@@ -7,7 +7,6 @@ wrong.
 
 from __future__ import annotations
 
-import json
 from argparse import ArgumentTypeError
 from contextlib import suppress
 from functools import partial
@@ -39,6 +38,7 @@ from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWait
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server
+from flowfabric.util.json_text import exact_builtins, exact_text, parse_exact
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -61,7 +61,7 @@ EFFECTS: Final = {
 def approve(arguments: Namespace) -> int:
     """Run ``flowfabric approve`` or ``refuse``."""
     payload = json_payload(arguments.payload, "the payload")
-    fields = msgspec.json.decode(payload)
+    fields = parse_exact(payload)
     if isinstance(fields, dict):
         fields = {"approved": arguments.approved, **fields}
         if fields["approved"] and not arguments.approved:
@@ -242,7 +242,7 @@ async def list_approvals(arguments: Namespace) -> int:
     """Run ``flowfabric approvals``."""
     async with open_engine(arguments) as engine:
         execute = partial(engine.execute, namespace=arguments.namespace)
-        approvals = [approval async for approval in open_approvals(execute, arguments.of)]
+        approvals = [approval async for approval in open_approvals(execute, arguments.of, is_exact=True)]
     if not approvals:
         return print_each(arguments, [], note="no approvals are waiting for an answer")
     rows = [
@@ -252,12 +252,12 @@ async def list_approvals(arguments: Namespace) -> int:
             f"{len(approval.answers)} of {approval.quorum}",
             ", ".join(approval.missing) if approval.of else "anybody",
             "" if approval.deadline is None else f"{approval.deadline:%Y-%m-%d %H:%M} UTC",
-            approval.question + (f" Now: {json.dumps(approval.arguments)}" if approval.editable else ""),
+            approval.question + (f" Now: {exact_text(approval.arguments)}" if approval.editable else ""),
         ]
         for approval in approvals
     ]
     lines = table(["EXECUTION", "NAME", "APPROVED", "MISSING", "DEADLINE", "QUESTION"], rows)
-    return print_each(arguments, msgspec.to_builtins(approvals), *lines)
+    return print_each(arguments, exact_builtins(approvals), *lines)
 
 
 async def revoke(arguments: Namespace) -> int:

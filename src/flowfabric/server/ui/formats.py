@@ -12,6 +12,7 @@ import msgspec
 
 from flowfabric.contracts.counts import CappedCount
 from flowfabric.core.coded_payloads import describe
+from flowfabric.util.json_text import exact_text, indented, parse_exact
 
 PAYLOAD_CHARS_MAX: Final = 16_000
 SUMMARY_CHARS_MAX: Final = 160
@@ -146,12 +147,10 @@ def payload(data: bytes, chars_max: int = PAYLOAD_CHARS_MAX) -> str:
         return description
     try:
         text = data.decode()
-        if len(text) <= chars_max:
-            text = msgspec.json.format(text)
     except UnicodeDecodeError:
         return f"{len(data):,} bytes of binary data"
-    except (msgspec.DecodeError, RecursionError):
-        text = data.decode()
+    if len(text) <= chars_max:
+        text = indented(text)
     return text if len(text) <= chars_max else f"{text[:chars_max]}\n… {len(data):,} bytes in total"
 
 
@@ -178,11 +177,13 @@ def summary(preview: str | None) -> str:
 
 def remarks(answer: str) -> str:
     """Format the fields of an approval's answer, other than ``approved``."""
-    fields = msgspec.json.decode(answer, type=dict[str, object])
-    return " · ".join(
-        f"“{value}”" if name == "comment" else f"{name} {value}"
-        for name, value in fields.items()
+    fields = {
+        name: value if isinstance(value, str) else exact_text(value)
+        for name, value in parse_exact(answer).items()
         if name != "approved" and value not in ("", None)
+    }
+    return " · ".join(
+        f"“{value}”" if name == "comment" else f"{name} {value}" for name, value in fields.items()
     )
 
 
