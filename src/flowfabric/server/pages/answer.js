@@ -5,6 +5,7 @@
 const CLOSED = "This question is closed, or this link is not valid any more.";
 const ANSWERED = "This question has already been answered. Nothing was changed.";
 const UNCHECKED = "Thank you. Your answer was received. Its fields are checked once enough people have answered.";
+const INVALID = "Nothing was recorded. Correct the marked fields, and answer again.";
 const NOT_SENT = "Your answer may not have been received. Please send it again.";
 
 const controls = new Map(); // field name -> element
@@ -12,28 +13,46 @@ const element = (id) => document.getElementById(id);
 const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
 const showStatus = (text) => { element("status").textContent = text; };
 
+// Splits the text of a JSON object into names and the texts of their values. Parsing would round numbers.
+function membersOf(text = "{}") {
+  const members = new Map();
+  let depth = 0, name, start;
+  for (const { 0: token, index } of text.matchAll(/"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\]:,]/g)) {
+    if (depth === 1 && token === ":") start = index + 1;
+    else if (depth === 1 && ",}".includes(token)) {
+      if (start) members.set(name, text.slice(start, index));
+      start = 0;
+    } else if (depth === 1 && !start) name = JSON.parse(token);
+    depth += "{[".includes(token) - "}]".includes(token);
+  }
+  return members;
+}
+
 function readLink() {
   // Move the secret from the address bar into the history entry's state, where it survives a reload.
   const secret = location.hash.slice(1) || history.state || "";
   history.replaceState(secret, "", location.pathname);
   const text = secret.replace(/-/g, "+").replace(/_/g, "/");
   const bytes = Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
-  const link = JSON.parse(new TextDecoder().decode(bytes));
+  const json = new TextDecoder().decode(bytes), link = JSON.parse(json);
+  link.c = membersOf(json).get("c");
   if (!link.e || !link.w || !link.t) throw new Error("incomplete");
   return link;
 }
 
-async function post(path, link, more) {
-  const body = { execution_id: link.e, waitpoint_id: link.w, token: link.t, who: link.p, ...more };
+// The payload is JSON text.
+async function post(path, link, { payload, ...more }) {
+  const body = JSON.stringify({ execution_id: link.e, waitpoint_id: link.w, token: link.t, who: link.p, ...more });
   const response = await fetch(path, {
     method: "POST",
     headers: { "Content-Type": "application/json" },
-    body: JSON.stringify(body),
+    body: payload ? `${body.slice(0, -1)},"payload":${payload}}` : body,
     credentials: "omit",
     cache: "no-store",
     referrerPolicy: "no-referrer",
   });
-  return { status: response.status, body: await response.json() };
+  const text = await response.text();
+  return { status: response.status, body: JSON.parse(text), text };
 }
 
 async function send(link, answer) {
@@ -45,11 +64,16 @@ async function send(link, answer) {
   if (!element("form").reportValidity()) return "";
   const { status, body } = await post("answer", link, { name: link.n, who, ...answer });
   showErrors(body.field_errors || {});
+  if (document.querySelector("[aria-invalid=true]")) return INVALID;
   if (status === 400 && body.details && body.details.field === "payload") {
     return `This answer is not valid. ${body.details.rule}`;
   }
   if (status === 429 || status >= 500) return NOT_SENT;
   element("form").hidden = true;
+  if (status === 200 && !body.duplicate) {
+    const decision = { true: "You approved.", false: "You refused." }[answer.approved];
+    element("recorded").textContent = [decision, body.recorded].filter(Boolean).join("\n");
+  }
   if (status === 200 && link.hasValidators && body.effect === "appended_to_waitpoint") return UNCHECKED;
   if (status === 200 && !body.duplicate) return "Thank you. Your answer was received.";
   if (status === 200 || body.code === "idempotency_conflict") return ANSWERED;
@@ -95,7 +119,7 @@ function showErrors(errors) {
 }
 
 function showForm(link, question) {
-  const choices = Object.entries(link.c || question.choices || {});
+  const choices = [...membersOf(link.c)];
   element("text").hidden = element("text-label").hidden = choices.length > 0 || Boolean(question.fields);
   if (choices.length) {
     for (const [label, payload] of choices) addButton(link, label, () => ({ payload }));
@@ -105,7 +129,7 @@ function showForm(link, question) {
     const buttons = question.is_approval ? [["Approve", true], ["Refuse", false]] : [["Send", null]];
     for (const [label, approved] of buttons) addButton(link, label, () => ({ form: form(), approved }));
   } else {
-    addButton(link, "Send", () => ({ payload: element("text").value }));
+    addButton(link, "Send", () => ({ payload: JSON.stringify(element("text").value) }));
   }
   if (link.p) Object.assign(element("who"), { value: link.p, readOnly: true });
   element("form").addEventListener("submit", (event) => event.preventDefault());
@@ -115,11 +139,12 @@ function showForm(link, question) {
 
 async function begin() {
   const link = readLink();
-  const { status, body } = await post("question", link, {}).catch(() => ({ status: 503 }));
+  const { status, body, text } = await post("question", link, {}).catch(() => ({ status: 503 }));
   if (status === 429 || status >= 500) return "The server is not responding. Please open the link again later.";
   if (status !== 200) return CLOSED;
   if (body.question || link.q) element("question").textContent = body.question || link.q;
   if (!link.n) link.n = body.required_signal_names[0] || "answer";
+  link.c ??= membersOf(text).get("choices");
   link.hasValidators = body.has_validators;
   return body.is_answered ? ANSWERED : showForm(link, body);
 }

@@ -15,7 +15,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.codec import encode_value
+from flowfabric.client.documents import NO_VALUE, given_json
 from flowfabric.contracts.ids import parse_any_execution_id, parse_uuid
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -29,7 +29,13 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.tokens import personal_token
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.server.forms import FormField, field_errors, question_fields, question_payload
+from flowfabric.server.forms import (
+    FormField,
+    field_errors,
+    question_fields,
+    question_payload,
+    recorded_numbers,
+)
 from flowfabric.server.problems import Problem, Refused, refused
 from flowfabric.server.request import NO_STORE
 from flowfabric.server.routing import PageText, plain_route, route
@@ -70,7 +76,7 @@ class LinkAnswer(HeldLink, kw_only=True):
     """An answer sent through a link: the signal name, the payload and the person answering."""
 
     name: str
-    payload: Any = None
+    payload: msgspec.Raw = NO_VALUE
     who: str
     form: dict[str, str] | None = None
     """The submitted values of the question's form fields, used instead of ``payload``."""
@@ -93,11 +99,13 @@ class Question(msgspec.Struct, omit_defaults=True):
     """Whether the handler may reject an answer even though its fields are valid."""
 
 
-class Received(msgspec.Struct):
+class Received(msgspec.Struct, omit_defaults=True):
     """The outcome of delivering an answer or a signal."""
 
     duplicate: bool
     effect: str | None
+    recorded: str = ""
+    """For a link's form, a sentence that tells the person how its numbers were read."""
 
 
 @route("GET", "/w/", None, ignores_query=True, statuses={200: PageText})
@@ -143,13 +151,15 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
     if not answer.who.strip():
         raise errors.InvalidInput(field="who", rule="the name of the person answering")
     if answer.form is None:
-        return await _deliver(request, answer, *encode_value(answer.payload), schema="")
+        payload = bytes(given_json(answer.payload, "payload") or NO_VALUE)
+        return await _deliver(request, answer, payload)
     _, question = await _open_waitpoint(request, answer)
     if question is None:
         raise _invalid_link()
     try:
         payload = question_payload(question, answer.form, approved=answer.approved)
-        return await _deliver(request, answer, payload, "json", schema=question.payload_schema)
+        recorded = recorded_numbers(question, payload)
+        return await _deliver(request, answer, payload, schema=question.payload_schema, recorded=recorded)
     except errors.InvalidInput as error:
         problem = request.report(error, "an answer")
         body = {**problem.body, "field_errors": field_errors(question_fields(question), error)}
@@ -157,7 +167,7 @@ async def answer_waitpoint(request: ApiRequest) -> Response:
 
 
 async def _deliver(
-    request: ApiRequest, answer: LinkAnswer, payload: bytes, encoding: str, *, schema: str
+    request: ApiRequest, answer: LinkAnswer, payload: bytes, *, schema: str = "", recorded: str = ""
 ) -> Response:
     signal = DeliverSignalArgs(
         execution_id=answer.execution_id,
@@ -168,21 +178,21 @@ async def _deliver(
         source_type=LINK_SOURCE,
         source_identity=answer.who,
         payload=payload,
-        payload_encoding=encoding,
+        payload_encoding="json",
         idempotency_key=f"{LINK_SOURCE}:{hashlib.sha256(answer.token.encode()).hexdigest()[:TOKEN_DIGEST_CHARS]}",
         waitpoint_token=WaitpointToken(answer.token),
     )
     try:
-        return received(await send_answer(request, signal, schema))
+        return received(await send_answer(request, signal, schema), recorded)
     except (errors.NotFound, errors.MissingToken, errors.InvalidToken, errors.TokenExpired) as error:
         # Raise the same error for every invalid link, so that a caller without a valid token learns nothing.
         raise _invalid_link() from error
 
 
-def received(outcome: DeliverSignalResult) -> Response:
+def received(outcome: DeliverSignalResult, recorded: str = "") -> Response:
     """Return the response that reports the outcome of a signal delivery."""
     effect = None if isinstance(outcome, SignalDuplicate) else outcome.effect
-    body = Received(duplicate=effect is None, effect=effect)
+    body = Received(duplicate=effect is None, effect=effect, recorded=recorded)
     return Response(msgspec.json.encode(body), media_type=JSON, headers=NO_STORE)
 
 
