@@ -15,13 +15,12 @@ from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import (
     fresh_waitpoint,
     new_execution_id,
-    new_flow_id,
     new_signal_id,
     new_suspension_id,
 )
 from tests.server.conftest import CREATION, EXECUTION, ID
 
-FLOW = new_flow_id()
+FLOW = "8c90e2a4-51d7-4b0e-9f3a-7d1c6b5e2f48"
 
 
 async def create(client: httpx.AsyncClient, **fields: object) -> httpx.Response:

@@ -147,13 +147,19 @@ async function post(form, body) {
   form.ariaBusy = "true";
   await show(form.getAttribute("action"), { body, form });
   form.ariaBusy = null;
-  form.classList.remove("pending");
+  setPending(form, false);
+}
+
+// An answer that waits to be sent stays in view, so that a mistake can be seen and undone.
+function setPending(form, isPending) {
+  form.classList.toggle("pending", isPending);
+  for (const fields of all(".fields", form)) fields.inert = isPending;
 }
 
 function holdAnswer(form, body, button) {
   answers.set(form, { body, button, wasEdited: edited.has(form), timer: setTimeout(sendAnswer, UNDO_MS, form) });
   edited.add(form);
-  form.classList.add("pending");
+  setPending(form, true);
   one(".undo span", form).textContent = `“${button.textContent}” will be sent in 5 seconds`;
   one(".undo button", form).focus();
 }
@@ -190,7 +196,7 @@ addEventListener("click", (event) => {
   if (control.matches("[data-dialog], [data-in-place]")) show(control.href);
   else if (control.matches("dialog [data-close]")) dialog.close();
   else if (control.matches(".undo button") && answers.has(control.form)) {
-    control.form.classList.remove("pending");
+    setPending(control.form, false);
     const { button, wasEdited } = takeAnswer(control.form);
     if (!wasEdited) edited.delete(control.form);
     button.focus();
