@@ -1,4 +1,7 @@
-"""The server time of pages and lists beside 100,000 executions, and the memory of exporting them."""
+"""The server time of pages and lists beside 100,000 executions, and the memory of exporting them.
+
+``python -m bench.page URL`` times the pages of a store that is kept, and fills it only the first time.
+"""
 
 from __future__ import annotations
 
@@ -13,36 +16,66 @@ import httpx
 
 from bench.scene import Figure
 from flowfabric import Flow, FlowFabric, Task
+from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.limits import DAY_MS, TALLY_RETENTION_MS
+from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.tallies import KINDS_MAX
+from flowfabric.core.commands import AddKindTalliesArgs, SaveTallyArgs
+from flowfabric.core.histograms import observe
+from flowfabric.core.records import KindTally, TallyRow
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.tallies import HOUR_MS
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.urls import store_for
 
+COUNT = 100_000
+SAMPLES = 11
 BATCH = 500
+LANES = ("default", "mail")
+SELECTIONS = (
+    "kind=invoice",
+    "kind=transcribe",
+    "tag=batch.id=0",
+    "tag=tenth=0",
+    "state=completed",
+    "state=failed",
+    "state=waiting",
+    "parent={archive}",
+)
 PATHS = (
-    "/ui/",
-    "/ui/?since=7d",
+    *(f"/ui/?since={period}" for period in ("1h", "7d", "30d")),
     "/ui/executions",
-    "/ui/executions?state=failed",
+    *(f"/ui/executions?{selection}" for selection in SELECTIONS),
     "/ui/executions?kind=invoice&lane=mail&since=24h",
-    "/ui/executions?kind=archive",
-    "/ui/executions?tag=batch.id=0",
     "/ui/executions?reason=mailbox",
-    "/ui/executions?parent={archive}",
+    # Filters that match little or nothing, with an index and without one.
+    "/ui/executions?kind=archive",
+    "/ui/executions?tag=customer=nobody",
+    "/ui/executions?reason=nothing",
+    "/ui/executions?version=7",
+    "/ui/executions?lane=unused",
+    "/ui/executions?kind=invoice&lane=audio",
+    "/ui/executions?tag=tenth=0&lane=mail",
+    "/ui/executions?tag=tenth=0&state=failed&version=7",
     "/ui/search?q=the-archive",
-    "/ui/replay?state=failed",
-    "/ui/delete?tag=batch.id=0",
-    "/ui/delete?kind=invoice",
+    "/ui/search?q=nothing",
+    *(f"/ui/{act}?{selection}" for act in ("delete", "replay", "cancel") for selection in SELECTIONS),
     "/ui/executions/{archive}",
     "/ui/executions/{archive}/steps",
+    "/ui/executions/{archive}/steps?order=slowest",
     "/ui/executions/{archive}/logs",
-    "/ui/executions/{archive}/replay",
+    *(f"/ui/executions/{{archive}}/{act}" for act in ("delete", "replay", "cancel")),
     "/ui/start?kind=invoice",
-    "/ui/kinds",
+    *(f"/ui/kinds?since={period}" for period in ("1h", "6h", "24h", "7d", "15d", "30d")),
+    "/ui/costs",
     "/ui/costs?by=batch.id",
+    *(f"/ui/costs?by=batch.id&{selection}" for selection in ("kind=invoice", "tag=tenth=0")),
     "/ui/inbox",
     "/ui/flows",
     "/ui/{flow}",
+    "/ui/{flow}/delete",
     "/ui/lanes",
+    "/ui/lanes?versions=1",
     "/ui/budgets",
     "/ui/schedules",
     "/v1/runs?kind=archive",
@@ -69,8 +102,7 @@ log.propagate = False
 
 
 async def invoice(task: Task, order: dict) -> None:
-    if order["number"] % 4 == 3:
-        await task.report_usage(cents=2)
+    await task.report_usage(cents=2)
     if order["number"] % 50 == 1:
         raise (TimeoutError, LookupError, OSError)[order["number"] % 3](f"mailbox {order['number']} is full")
 
@@ -88,21 +120,30 @@ async def archive(task: Task, size: int) -> None:
     await task.map("invoice", [{"number": 2 * number} for number in range(2 * size)])
 
 
-async def fill(url: str, count: int) -> str:
-    """Run the executions with a real worker, and return the id of the oldest, which is a long one.
+async def fill(url: str, count: int) -> None:
+    """Fill a store with runs and with the tallies of the time before them."""
+    logging.getLogger("flowfabric.worker").disabled = True  # thousands of failures are meant
+    try:
+        await run_executions(url, count)
+    finally:
+        logging.getLogger("flowfabric.worker").disabled = False
+    await add_past_tallies(url, hours=min(count // 100, TALLY_RETENTION_MS // HOUR_MS))
 
-    One in fifty fails, and one in four has costs.
-    Beside them are 60 questions, 500 runs that no worker takes, a flow and a budget.
+
+async def run_executions(url: str, count: int) -> None:
+    """Run the executions with a real worker. The oldest is a long one.
+
+    All have costs, and one in fifty fails.
+    Beside them are 60 questions, a tenth as many runs that no worker takes, a flow and a budget.
     """
     ff = FlowFabric(url)
     for handler in (invoice, refund, archive):
         ff.handler(handler)
-    async with ff, ff.worker(lanes=("default", "mail"), concurrency=64):
+    async with ff, ff.worker(lanes=LANES, concurrency=64):
         long_run = await ff.submit("archive", count // 100, idempotency_key="the-archive")
         await long_run.result()
         await ff.create_budget("research", hard={"tokens": 1_000_000})
         await ff.submit_many("refund", range(60))
-        await ff.submit_many("transcribe", range(500), lane="audio")
         flow = Flow("import")
         first = [flow.add("invoice", {"number": number}) for number in range(200)]
         flow.add("invoice", {"number": 0}, after=first)
@@ -110,15 +151,45 @@ async def fill(url: str, count: int) -> str:
         for batch in range(count // BATCH):
             orders = [{"number": batch * BATCH + number, "customer": "ada"} for number in range(BATCH)]
             tags = {"batch.id": str(batch), "tenth": str(batch % 10)}
-            runs = await ff.submit_many("invoice", orders, lane=("default", "mail")[batch % 2], tags=tags)
+            runs = await ff.submit_many("invoice", orders, lane=LANES[batch % 2], tags=tags)
+            await ff.submit_many("transcribe", range(BATCH // 10), lane="audio")
             await runs[-1].wait()
-    return long_run.execution_id
 
 
-async def time_paths(url: str, archive_id: str, samples: int) -> list[Figure]:
+async def add_past_tallies(url: str, hours: int) -> None:
+    """Save the tallies of past hours, as if a worker for each lane had finished runs in every minute.
+
+    Each hour has the maximum number of kinds, and their durations fill every bucket up to a day.
+    """
+    buckets: list[int] = []
+    observe(buckets, DAY_MS)
+    histogram = [1 + bucket % 7 for bucket in range(len(buckets))]
+    kinds = tuple(
+        KindTally(f"report-{number}", sum(histogram) - 1, 1, histogram, histogram)
+        for number in range(KINDS_MAX)
+    )
+    ends = [(minute, False) for minute in range(60)] + [(minute, True) for minute in range(0, 60, 10)]
+    async with Engine(store_for(url)) as engine:
+        this_hour = await engine.store.now() // HOUR_MS * HOUR_MS
+        for hour_at in range(this_hour - hours * HOUR_MS, this_hour + 1, HOUR_MS):
+            hour = {"namespace": "default", "hour_at": hour_at}
+            await engine.execute(AddKindTalliesArgs(writer="bench", number=1, kinds=kinds, **hour))
+            for lane in LANES:
+                rows = tuple(TallyRow(minute, lane, has_failed, 1) for minute, has_failed in ends)
+                await engine.execute(SaveTallyArgs(tally_id=f"{lane}-{hour_at}", rows=rows, **hour))
+
+
+async def find_archive(engine: Engine) -> list[str]:
+    """Return the id of the long run, or nothing if the store has not been filled."""
+    listed = await engine.execute(ListExecutionSummariesArgs(filter=ExecutionFilter(kind="archive")))
+    return [row.execution_id for row in listed.executions]
+
+
+async def time_paths(url: str, samples: int) -> list[Figure]:
     """Request each path from an app in this process, and return the median times."""
     figures = []
     async with Engine(store_for(url)) as engine:
+        [archive_id] = await find_archive(engine)
         transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions())))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
             flow = re.findall(r'"row" href="/ui/(.*?)"', (await client.get("/ui/flows")).text)[0]
@@ -146,16 +217,29 @@ async def export(url: str, *options: str) -> tuple[int, int]:
     return runs, int(report.split()[-1])
 
 
-async def measure(url: str, *, count: int = 100_000, samples: int = 11) -> list[Figure]:
+async def measure(url: str, *, count: int = COUNT, samples: int = SAMPLES) -> list[Figure]:
     """Fill the store, time each path, and export a tenth of the runs and all of them."""
-    logging.getLogger("flowfabric.worker").disabled = True  # thousands of failures are meant
-    try:
-        archive_id = await fill(url, count)
-    finally:
-        logging.getLogger("flowfabric.worker").disabled = False
-    figures = await time_paths(url, archive_id, samples)
+    await fill(url, count)
+    figures = await time_paths(url, samples)
     (few, small), (many, large) = await export(url, "--tag", "tenth=0"), await export(url)
     assert many > count >= few > 0
     note = f"{large // 1_024} MiB for {many:,} runs, {small // 1_024} MiB for {few:,}"
     name = "memory of an export, all against a tenth"
     return [*figures, Figure(name=name, value=large / small, unit="x", ceiling=1.1, note=note)]
+
+
+async def main(url: str) -> int:
+    """Time each path in a store that is kept, and return 1 if one misses its goal."""
+    async with Engine(store_for(url)) as engine:
+        is_filled = bool(await find_archive(engine))
+    if not is_filled:
+        await fill(url, COUNT)
+    figures = await time_paths(url, SAMPLES)
+    for figure in figures:
+        verdict = "ok" if figure.holds else "MISSED"
+        print(f"{figure.name:<60} {figure.value:>6.0f} ms {verdict:<7} {figure.note}")
+    return int(not all(figure.holds for figure in figures))
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main(sys.argv[1])))

@@ -21,9 +21,14 @@ async def test_the_benchmark_of_large_values_does_its_work(tmp_path):
 @pytest.mark.subprocess
 @pytest.mark.slow
 @pytest.mark.realtime
-async def test_the_benchmark_of_pages_does_its_work(tmp_path):
-    figures = await page.measure(f"sqlite:///{tmp_path}/bench.db", count=page.BATCH, samples=1)
+async def test_the_benchmark_of_pages_does_its_work_and_can_reuse_its_store(tmp_path, monkeypatch, capsys):
+    url = f"sqlite:///{tmp_path}/bench.db"
+    figures = await page.measure(url, count=page.BATCH, samples=1)
     assert [figure.value > 0 for figure in figures] == [True] * (len(page.PATHS) + 1)
+    monkeypatch.delattr(page, "fill")
+    monkeypatch.setattr(page, "PATHS", ("/ui/flows",))
+    await page.main(url)
+    assert capsys.readouterr().out.startswith("/ui/flows ")
 
 
 @pytest.mark.subprocess
