@@ -2,7 +2,9 @@
 
 from random import Random
 
-from flowfabric.core.histograms import combined, observe, percentile
+import pytest
+
+from flowfabric.core.histograms import combined, observe, packed, percentile
 
 
 def histogram_of(durations):
@@ -28,3 +30,19 @@ def test_percentiles_of_combined_histograms_are_near_the_exact_ones():
 
 def test_an_empty_histogram_has_no_percentile():
     assert percentile(combined([[], []]), 50) is None
+
+
+@pytest.mark.parametrize("largest", [0, 255, 256, 2**16 - 1, 2**16, 2**32 - 1, 2**32])
+@pytest.mark.parametrize("number", [1, 256, 257, 600])
+def test_no_sum_of_packed_histograms_overflows(largest, number):
+    assert combined([packed([largest] * 3)] * number) == [largest * number] * 3
+
+
+def test_packed_and_plain_histograms_of_any_length_add_up_exactly():
+    random = Random(1)
+    for _ in range(200):
+        plain = [
+            [random.getrandbits(bits) for _ in range(random.randrange(6))]
+            for bits in random.choices((1, 8, 16, 32, 40), k=random.randrange(8))
+        ]
+        assert combined(packed(one) if random.random() < 0.8 else one for one in plain) == combined(plain)

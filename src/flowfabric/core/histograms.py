@@ -2,16 +2,27 @@
 
 Each doubling of the duration has four buckets, so the middle of a bucket is within 12.5% of its values.
 The bucket numbers are part of the stored format.
+
+A month of tallies can hold over a million counts. They are stored packed, so that reading and adding them
+creates no object for each count.
 """
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left
+from collections import defaultdict
+from contextlib import suppress
 from itertools import accumulate, zip_longest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+_FORMATS: Final = {1: "B", 2: "H", 4: "I", 8: "Q"}
+"""The ``struct`` format of an unsigned number, by its size in bytes."""
+_ADDED_AT_ONCE: Final = 256
+"""The number of packed counts whose sum certainly fits into twice their size."""
 
 
 def observe(histogram: list[int], duration_ms: int) -> None:
@@ -23,9 +34,31 @@ def observe(histogram: list[int], duration_ms: int) -> None:
     histogram[bucket] += 1
 
 
+def packed(histogram: list[int]) -> bytes | list[int]:
+    """Return the size of a count in bytes, followed by the little-endian counts. Huge counts stay a list.
+
+    >>> packed([1, 0, 2]).hex(" "), packed([1, 256]).hex(" ")
+    ('01 01 00 02', '02 01 00 00 01')
+    """
+    for size in (1, 2, 4):
+        with suppress(struct.error):
+            return struct.pack(f"<B{len(histogram)}{_FORMATS[size]}", size, *histogram)
+    return histogram
+
+
 def combined(histograms: Iterable[Sequence[int]]) -> list[int]:
-    """Add up histograms."""
-    return list(map(sum, zip_longest(*histograms, fillvalue=0)))
+    """Add up histograms, which may be packed."""
+    plain: list[Sequence[int]] = []
+    by_size: dict[int, list[bytes]] = defaultdict(list)
+    for histogram in histograms:
+        if isinstance(histogram, bytes):
+            by_size[histogram[0]].append(histogram[1:])
+        else:
+            plain.append(histogram)
+    for size, group in by_size.items():
+        starts = range(0, len(group), _ADDED_AT_ONCE)
+        plain += [_add_packed(group[first : first + _ADDED_AT_ONCE], size) for first in starts]
+    return list(plain[0] if len(plain) == 1 else map(sum, zip_longest(*plain, fillvalue=0)))
 
 
 def percentile(histogram: Sequence[int], percent: int) -> int | None:
@@ -36,3 +69,20 @@ def percentile(histogram: Sequence[int], percent: int) -> int | None:
     bucket = bisect_left(totals, (totals[-1] * percent + 99) // 100)
     shift = bucket // 4 - 1
     return ((4 + bucket % 4) << shift) + (1 << shift) // 2 if shift > 0 else bucket
+
+
+def _add_packed(histograms: list[bytes], size: int) -> list[int]:
+    """Add up packed counts by reading each histogram as one long integer.
+
+    The even and the odd buckets are added apart, so that each sum can carry into its neighbour's place.
+    """
+    buckets = max(map(len, histograms)) // size
+    pairs = (buckets + 1) // 2
+    numbers = [int.from_bytes(histogram, "little") for histogram in histograms]
+    mask = int.from_bytes((b"\xff" * size + bytes(size)) * pairs, "little")
+    even = sum(number & mask for number in numbers)
+    odd = (sum(numbers) - even) >> 8 * size
+    counts, layout = [0] * 2 * pairs, f"<{pairs}{_FORMATS[2 * size]}"
+    counts[::2] = struct.unpack(layout, even.to_bytes(2 * size * pairs, "little"))
+    counts[1::2] = struct.unpack(layout, odd.to_bytes(2 * size * pairs, "little"))
+    return counts[:buckets]

@@ -19,16 +19,23 @@ class TallyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     count: int
 
 
-class KindTally(msgspec.Struct, array_like=True, gc=False):
+class StoredKindTally(msgspec.Struct, array_like=True, gc=False):
     """The numbers of executions of one kind that completed and failed, and their durations."""
 
     kind: str
     completed: int = 0
     failed: int = 0
-    waiting: list[int] = []
+    waiting: bytes | list[int] = []
     """A histogram of the times from becoming due to the first claim; see ``core.histograms``."""
-    running: list[int] = []
+    running: bytes | list[int] = []
     """A histogram of the times under a lease."""
+
+
+class KindTally(StoredKindTally):
+    """The counts of one kind while they are being added up: its histograms are not packed."""
+
+    waiting: list[int] = []
+    running: list[int] = []
 
 
 class Tally(Record):
@@ -44,7 +51,9 @@ class Tally(Record):
     namespace: str
     hour_at: int
     rows: tuple[TallyRow, ...]
-    kinds: tuple[KindTally, ...] = ()
+    totals: tuple[int, int] | None = None
+    """The completions and failures in ``rows``, for charts of many hours. None before store format 4."""
+    kinds: tuple[StoredKindTally, ...] = ()
     writers: tuple[tuple[str, int], ...] = ()
     """The latest writers of an hour's ``kinds``, oldest first, each with the number of its last addition."""
 

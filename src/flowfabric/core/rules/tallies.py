@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.tallies import KINDS_MAX, OTHER_KINDS
 from flowfabric.core.commands import AddKindTalliesArgs, ForgetTallyArgs, SaveTallyArgs
-from flowfabric.core.histograms import combined
+from flowfabric.core.histograms import combined, packed
 from flowfabric.core.records import (
     Key,
     KindTally,
+    StoredKindTally,
     Tally,
     day_tally_id,
     hour_tally_id,
@@ -43,10 +44,19 @@ def save_tally(work: Work, args: SaveTallyArgs) -> bool:
     Return False, and change nothing, if equal or newer counts are already stored.
     """
     work.require_namespace(args.namespace)
-    saved = work.read(Tally, tally_identity(args.tally_id))
-    if saved is not None and sum(row.count for row in saved.rows) >= sum(row.count for row in args.rows):
+    saved, total = work.read(Tally, tally_identity(args.tally_id)), sum(row.count for row in args.rows)
+    if saved is not None and sum(row.count for row in saved.rows) >= total:
         return False
-    work.add(Tally(tally_id=args.tally_id, namespace=args.namespace, hour_at=args.hour_at, rows=args.rows))
+    failed = sum(row.count for row in args.rows if row.has_failed)
+    work.add(
+        Tally(
+            tally_id=args.tally_id,
+            namespace=args.namespace,
+            hour_at=args.hour_at,
+            rows=args.rows,
+            totals=(total - failed, failed) if total else None,
+        )
+    )
     return True
 
 
@@ -79,13 +89,16 @@ def add_kind_tallies(work: Work, args: AddKindTalliesArgs) -> bool:
     for tally in (hour, day):
         rows = (*tally.kinds, *args.kinds)
         names = dict.fromkeys(row.kind for row in rows if row.kind != OTHER_KINDS)
-        tally.kinds = tuple(sum_by_kind(rows, set(list(names)[:KINDS_MAX])).values())
+        tally.kinds = tuple(
+            StoredKindTally(row.kind, row.completed, row.failed, packed(row.waiting), packed(row.running))
+            for row in sum_by_kind(rows, set(list(names)[:KINDS_MAX])).values()
+        )
     return True
 
 
-def sum_by_kind(rows: Iterable[KindTally], names: Collection[str]) -> dict[str, KindTally]:
+def sum_by_kind(rows: Iterable[StoredKindTally], names: Collection[str]) -> dict[str, KindTally]:
     """Add up rows by kind, counting the kinds that are not in ``names`` as ``OTHER``."""
-    groups: dict[str, list[KindTally]] = defaultdict(list)
+    groups: dict[str, list[StoredKindTally]] = defaultdict(list)
     for row in rows:
         groups[row.kind if row.kind in names else OTHER_KINDS].append(row)
     return {

@@ -20,7 +20,14 @@ from flowfabric.contracts.tallies import (
 )
 from flowfabric.core.histograms import percentile
 from flowfabric.core.indexes import TALLIES
-from flowfabric.core.records import KindTally, Tally, day_tally_id, hour_tally_id, tally_identity
+from flowfabric.core.records import (
+    KindTally,
+    StoredKindTally,
+    Tally,
+    day_tally_id,
+    hour_tally_id,
+    tally_identity,
+)
 from flowfabric.core.rules.tallies import sum_by_kind
 from flowfabric.engine.operations.lists import load_all, namespaces_in
 from flowfabric.engine.operations.registry import operation
@@ -71,7 +78,7 @@ async def list_kinds(engine: Context, args: ListKindsArgs, envelope: Envelope) -
     )
 
 
-async def _read_period(engine: Context, namespaces: set[str], start: int, end: int) -> list[KindTally]:
+async def _read_period(engine: Context, namespaces: set[str], start: int, end: int) -> list[StoredKindTally]:
     """Return the saved and unsaved counts of the hours from ``start`` up to ``end``."""
     ids: list[str] = []
     at = start
@@ -95,7 +102,7 @@ async def _read_period(engine: Context, namespaces: set[str], start: int, end: i
     return rows
 
 
-def _ended_by_kind(rows: list[KindTally]) -> Counter[str]:
+def _ended_by_kind(rows: list[StoredKindTally]) -> Counter[str]:
     ended = Counter[str]()
     for row in rows:
         ended[row.kind] += row.completed + row.failed
