@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from flowfabric.core.records.base import Record
@@ -146,6 +147,11 @@ def child_id(parent_id: str, parent_created_at: int, number: int) -> str:
 
     The parent's creation time is included, to distinguish successive parents that had the same id.
     """
-    partition, _, parent_uuid = parent_id.rpartition(":")
     # The id ends with the child's number, so siblings created in the same millisecond queue in order.
-    return f"{partition}:{str(uuid.uuid5(uuid.UUID(parent_uuid), str(parent_created_at)))[:-8]}{number:08x}"
+    return f"{_child_prefix(parent_id, parent_created_at)}{number:08x}"
+
+
+@lru_cache(1_024)
+def _child_prefix(parent_id: str, parent_created_at: int) -> str:
+    partition, _, parent_uuid = parent_id.rpartition(":")
+    return f"{partition}:{str(uuid.uuid5(uuid.UUID(parent_uuid), str(parent_created_at)))[:-8]}"

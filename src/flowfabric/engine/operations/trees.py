@@ -28,9 +28,14 @@ async def walk_tree(engine: Context, root: Execution) -> AsyncIterator[Execution
     yield root
     async for page in dependant_pages(engine, root):
         for dependant in page:
-            if dependant.removing_since is None:
+            if dependant.removing_since is not None:
+                continue
+            if dependant.hook_ids or may_have_children(dependant):
                 async for member in walk_tree(engine, dependant):
                     yield member
+            else:
+                # Most members are leaves, and a generator for each would cost as much as loading it.
+                yield dependant
 
 
 async def dependant_pages(engine: Context, execution: Execution) -> AsyncIterator[list[Execution]]:
