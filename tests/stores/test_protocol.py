@@ -6,7 +6,9 @@ from typing import Any
 import pytest
 
 from flowfabric.core.events import Family
+from flowfabric.core.records import Payload, StreamMeta
 from flowfabric.core.work import Frame, Trim
+from flowfabric.engine.operations.lists import load_many
 from flowfabric.stores.base import Change, Conflict, key_order
 from tests.stores.builders import (
     OTHER_TAG,
@@ -50,6 +52,16 @@ class TestRecords:
         loaded = await store.load(keys)
         assert sorted(key for key, _, _ in loaded.rows) == sorted(keys)
         assert loaded.now > 1_700_000_000_000
+
+    async def test_a_scan_loads_the_existing_records_of_one_kind_once(self, store: Any) -> None:
+        other = Payload(execution_id=execution_id(1, OTHER_TAG), data=b"\x00\xff")
+        await store.commit(creation(counter(1), payload(1), payload(2), payload(3)))
+        await store.commit(creation(other))
+        ids = [execution_id(2), execution_id(9), other.execution_id, execution_id(2)]
+        found = await load_many(store, Payload, ids, Payload)
+        assert sorted(found, key=lambda one: one.data) == [other, payload(2)]
+        assert await load_many(store, StreamMeta, [counter(1).identity], StreamMeta) == [counter(1)]
+        assert await load_many(store, Payload, [execution_id(9)], Payload) == []
 
     async def test_loading_nothing_tells_the_time(self, store: Any) -> None:
         assert (await store.load([])).now <= await store.now()

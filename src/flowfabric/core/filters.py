@@ -43,16 +43,16 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
     The filter's times must already have been resolved with ``ExecutionFilter.at``.
     """
     return (
-        criteria.kind in (None, execution.execution_kind)
-        and criteria.idempotency_key in (None, execution.idempotency_key)
-        and criteria.lane in (None, execution.lane_id)
-        and criteria.flow_id in (None, execution.flow_id)
+        (criteria.kind is None or criteria.kind == execution.execution_kind)
+        and (criteria.idempotency_key is None or criteria.idempotency_key == execution.idempotency_key)
+        and (criteria.lane is None or criteria.lane == execution.lane_id)
+        and (criteria.flow_id is None or criteria.flow_id == execution.flow_id)
         and (criteria.parent_id is None or criteria.parent_id == execution.parent_id)
         and (criteria.version is None or criteria.version == execution.version)
         and (criteria.state is None or criteria.state == public_state(execution))
         and not (criteria.open and is_terminal(execution))
         and (not criteria.retrying or is_retrying(execution))
-        and _has_tags(execution, criteria.required_tags)
+        and (not (tags := criteria.required_tags) or _has_tags(execution, tags))
         and (criteria.since is None or ended_or_created_at(execution) >= int(criteria.since))
         and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))
         and (criteria.reason is None or _contains(reason_of(execution), criteria.reason.casefold()))

@@ -9,9 +9,12 @@ adjacent and few pages change.
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.stores.base import split_tag
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 SEPARATOR: Final = "\x1f"
 """The separator between the parts of a stored key.
@@ -39,6 +42,11 @@ def stored_key(key: str) -> str:
     """Encode a record key for storage, with its partition tag and kind at the end."""
     kind, _, identity = key.partition("/")
     return f"{stored_name(identity)}{SEPARATOR}{kind}"
+
+
+def stored_keys(kind: str, identities: Iterable[str]) -> list[str]:
+    """Encode the keys of a scan, without evicting the keys of running work from the cache."""
+    return [f"{rest}{SEPARATOR}{tag}{SEPARATOR}{kind}" for rest, tag in map(split_tag, identities)]
 
 
 def restored_key(stored: str) -> str:

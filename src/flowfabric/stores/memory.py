@@ -68,6 +68,10 @@ class MemoryStore:
             now=await self.now(), rows=[loaded_row(key, *self._records.get(key, ())) for key in keys]
         )
 
+    async def load_data(self, kind: str, identities: Iterable[str]) -> list[bytes]:
+        stored = (self._records.get(f"{kind}/{identity}") for identity in identities)
+        return [data for _, data in filter(None, stored)]
+
     @property
     def batches_at_once(self) -> int:
         return 1

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from itertools import product
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
 
 from flowfabric.contracts.ids import ExecutionId
 from flowfabric.contracts.leases import EligibleExecutions, ScanEligibleArgs
@@ -31,8 +34,18 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR, index_scope
+from flowfabric.core.outlines import Outline, outline_type
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, Flow, FlowMember, Lane, Suspension, key_for, lane_identity
+from flowfabric.core.records import (
+    Execution,
+    Flow,
+    FlowMember,
+    Lane,
+    Suspension,
+    decoder_of,
+    key_for,
+    lane_identity,
+)
 from flowfabric.core.rules.lanes import GIVES_NO_WORK, lane_info
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
@@ -110,6 +123,22 @@ async def load_all(store: RecordStore, kind: type[AnyRecord], identities: Iterab
     return [record for record in records if isinstance(record, kind)]
 
 
+async def load_many(
+    store: RecordStore, kind: type[Record], identities: Iterable[str], shape: type[T]
+) -> list[T]:
+    """Load the records of a scan, each once and in any order, skipping missing ones.
+
+    ``shape`` is the record's type, or a struct with some of its fields, which is faster to decode. If the
+    store cannot supply encoded records, whole records stand in for that struct.
+    """
+    wanted = dict.fromkeys(identities)
+    if wanted and hasattr(store, "load_data"):
+        # The usual load converts the records of store format 1, and names a corrupt record.
+        with suppress(msgspec.MsgspecError, ValueError):
+            return list(map(decoder_of(cast("Any", shape)).decode, await store.load_data(kind.KIND, wanted)))
+    return cast("list[T]", await load_all(store, kind, wanted))
+
+
 async def load_one(store: RecordStore, kind: type[AnyRecord], identity: str) -> AnyRecord | None:
     """Load one record, or return None if it does not exist."""
     return next(iter(await load_all(store, kind, [identity])), None)
@@ -132,6 +161,18 @@ async def load_executions(engine: Context, ids: Iterable[str], namespace: str | 
         for execution in executions
         if execution.removing_since is None and namespace in (None, execution.namespace)
     ]
+
+
+async def load_outlines(
+    engine: Context, ids: Iterable[str], namespace: str | None, *, whole: bool = False
+) -> dict[str, Outline]:
+    """Load outlines or whole executions by id, skipping any that do not exist in the namespace."""
+    shape = Execution if whole else outline_type()
+    return {
+        execution.execution_id: execution
+        for execution in await load_many(engine.store, Execution, ids, shape)
+        if execution.removing_since is None and (namespace is None or namespace == execution.namespace)
+    }
 
 
 async def require_execution(engine: Context, execution_id: str, namespace: str | None) -> Execution:
@@ -387,6 +428,8 @@ async def fill_page(
         if examined_max is not None and examined >= examined_max and len(items) <= limit:
             return items, False, after
         step = min(2 * step, max(ROWS_PER_READ, limit + 1))
+        if examined_max is not None:
+            step = min(step, max(1, examined_max - examined))
     return items[:limit], len(items) > limit > 0, None
 
 

@@ -94,9 +94,9 @@ class Statements:
         pending = f"FROM {schema}.pending_commits(next_xid, open_xids)"
         has_pending_events = f"EXISTS (SELECT {pending} WHERE has_events OFFSET 0)"
         self._pending_flag: Final = f"SELECT NULL, NULL FROM {tick} AS tick WHERE {has_pending_events}"
-        # The results of `read_state`, `last_event`, `count_commits` and `load` end with a boolean (the last
-        # column of the last row). It is false if the counters must be advanced after a failover, restart or
-        # restore.
+        # The results of `read_state`, `last_event`, `count_commits`, `load` and `load_data` end with a
+        # boolean (the last column of the last row). It is false if the counters must be advanced after a
+        # failover, restart or restore.
         self.read_state: Final = f"SELECT {times}, {_IS_CURRENT} {now}"
         self.last_event: Final = f"SELECT last_event, {has_pending_events}, {_IS_CURRENT} {now}"
         self.count_commits: Final = f"SELECT number, (SELECT count(*) {pending}), {_IS_CURRENT} {now}"
@@ -122,6 +122,11 @@ class Statements:
             for number, table in enumerate(TABLES, 1)
         ]
         self.load: Final = " UNION ALL ".join([*parts, clock])
+        self.load_data: Final = {
+            table: f"SELECT ARRAY(SELECT data FROM {schema}.{table} WHERE key = ANY($1)), {_IS_CURRENT} "
+            f"FROM {schema}.state"
+            for table in TABLES
+        }
         parts = [
             f"SELECT key FROM {schema}.{table} WHERE key >= low AND key < high ORDER BY key LIMIT $3"
             for table in TABLES

@@ -26,7 +26,7 @@ from flowfabric.core.work import Frame
 from flowfabric.stores.base import Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.formats import needs_upgrade
-from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
+from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_keys, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.postgres import records
@@ -42,10 +42,10 @@ from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import MIGRATIONS, is_format_3, migrate_schema
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
-from flowfabric.stores.tables import by_table
+from flowfabric.stores.tables import TABLE_OF, by_table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from flowfabric.core.records import Key
     from flowfabric.stores.base import Commit, Durability
@@ -207,6 +207,11 @@ class PostgresStore(PackedLog):
         rows = await self._fetch_current(self._statements.load, by_table(wanted))
         self._server_time.update(*rows[-1][3:6])
         return records.loaded(wanted, rows, self.clock)
+
+    async def load_data(self, kind: str, identities: Collection[str]) -> list[bytes]:
+        sql = self._statements.load_data[TABLE_OF[kind]]
+        ((data, _),) = await self._fetch_current(sql, [stored_keys(kind, identities)])
+        return list(data)
 
     async def read_index(
         self,

@@ -15,6 +15,7 @@ from flowfabric.stores.keys import (
     prefix_bounds,
     restored_key,
     stored_key,
+    stored_keys,
     stored_name,
     stored_prefix_bounds,
     stored_suffix,
@@ -24,6 +25,7 @@ from flowfabric.stores.notifications import notice_of
 from flowfabric.stores.tables import (
     COLUMNS,
     EXECUTIONS,
+    TABLE_OF,
     TABLES,
     Writes,
     index_source,
@@ -121,6 +123,16 @@ def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock)
     for name, version, data in record_rows:
         rows[name] = loaded_row(rows[name][0], version, data)
     return Loaded(now=clock.read(mark_ms, offset_ms), rows=list(rows.values()))
+
+
+def load_data(connection: Connection, kind: str, identities: Iterable[str]) -> list[bytes]:
+    """Read the encoded records of one kind."""
+    rows = connection.rows(
+        f"SELECT data FROM json_each(?) AS wanted CROSS JOIN {TABLE_OF[kind]} AS stored "
+        "ON stored.key = wanted.value",
+        (_json(stored_keys(kind, identities)),),
+    )
+    return [data for (data,) in rows]
 
 
 def list_keys(connection: Connection, prefix: Key, after: Key | None, limit: int) -> list[Key]:

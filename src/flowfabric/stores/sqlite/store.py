@@ -38,7 +38,7 @@ from flowfabric.stores.sqlite.schema import MIGRATIONS
 from flowfabric.stores.tables import writes_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
@@ -210,6 +210,9 @@ class SqliteStore(PackedLog):
         if not wanted:
             return Loaded(now=await self.now(), rows=[])
         return await self._read(lambda connection: records.load_records(connection, wanted, self.clock))
+
+    async def load_data(self, kind: str, identities: Collection[str]) -> list[bytes]:
+        return await self._read(lambda connection: records.load_data(connection, kind, identities))
 
     async def read_index(
         self,
