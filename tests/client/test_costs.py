@@ -83,13 +83,13 @@ async def test_an_empty_key_and_a_foreign_cursor_are_refused(ff, sim, fields):
 async def test_only_the_runs_that_have_costs_are_loaded(ff, sim, monkeypatch):
     spender = await order(ff, [3])
     await ff.submit_many("unserved", range(3))
-    load, loaded = search.load_executions, []
+    load, loaded = search.load_outlines, []
 
-    async def record_and_load(engine, ids, namespace):
+    async def record_and_load(engine, ids, namespace, **options):
         loaded.extend(ids)
-        return await load(engine, ids, namespace)
+        return await load(engine, ids, namespace, **options)
 
-    monkeypatch.setattr(search, "load_executions", record_and_load)
+    monkeypatch.setattr(search, "load_outlines", record_and_load)
     assert await ff.runs().cost(by="customer") == {"acme": {"cents": 3}}
     assert loaded == [spender.execution_id]
 

@@ -129,10 +129,11 @@ async def test_history_is_not_loaded(bed, monkeypatch, wanted):
     await fail(bed, execution_kind="rare", tags=ACME)
     await fail(bed, policy=RETRIED, tags={"shop.region": "eu"})
     history = {await fail(bed, tags={"shop.region": "eu"}) for _ in range(5)}
-    loaded, load = [], bed.store.load
-    monkeypatch.setattr(bed.store, "load", lambda keys: loaded.extend(keys) or load(keys))
+    loaded, load = [], bed.store.load_data
+    monkeypatch.setattr(bed.store, "load_data", lambda kind, ids: loaded.extend(ids) or load(kind, ids))
     assert len(await listed(bed, wanted)) == 1
-    assert history.isdisjoint(key.partition("/")[2] for key in loaded)
+    assert loaded
+    assert history.isdisjoint(loaded)
 
 
 async def test_success_pays_no_row_also_when_it_is_traced(bed):

@@ -29,18 +29,25 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core import indexes
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.filters import ended_or_created_at
-from flowfabric.core.records import Bulk, BulkProgress, Execution, spread_identity
+from flowfabric.core.records import Bulk, BulkProgress, spread_identity
 from flowfabric.core.rules.bulk import view_of
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.operations.deletions import delete_executions
-from flowfabric.engine.operations.lists import EXAMINED_PER_CALL, load_executions, load_one, newest_records
+from flowfabric.engine.operations.lists import (
+    EXAMINED_PER_CALL,
+    load_executions,
+    load_one,
+    load_outlines,
+    newest_records,
+)
 from flowfabric.engine.operations.registry import decide_one, operation
 from flowfabric.engine.operations.search import Search, summarize
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.filters import ExecutionFilter
+    from flowfabric.core.outlines import Outline
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -61,13 +68,14 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
-    examples, times, children, merged = list[Execution](), list[int](), 0, 0
+    example_ids, times, children, merged = list[str](), list[int](), 0, 0
     async for matches in scan.batches():
         selected, skipped = await _select(search, args.act, criteria, matches)
-        examples += selected[: EXAMPLES - len(examples)]
+        example_ids += [one.execution_id for one in selected[: EXAMPLES - len(example_ids)]]
         times += map(ended_or_created_at, selected)
         children += skipped
-        merged += sum(one.overlap is not None and one.overlap.submissions > 1 for one in selected)
+        merged += sum(one.overlap.submissions > 1 for one in selected if one.overlap is not None)
+    examples = await search.load(example_ids)
     return BulkPreview(
         count=len(times),
         exact=scan.next_cursor is None,
@@ -201,8 +209,8 @@ def _candidates(act: BulkAct, criteria: ExecutionFilter) -> ExecutionFilter:
 
 
 async def _select(
-    search: Search, act: BulkAct, criteria: ExecutionFilter, matches: list[Execution]
-) -> tuple[list[Execution], int]:
+    search: Search, act: BulkAct, criteria: ExecutionFilter, matches: list[Outline]
+) -> tuple[list[Outline], int]:
     """Select the search results that a bulk action would change.
 
     A bulk replay skips child executions whose parent still exists, because only the parent's handler can
@@ -217,15 +225,13 @@ async def _select(
     chosen = [execution for execution in matches if _would_change(act, execution)]
     if act is not BulkAct.REPLAY or criteria.parent_id is not None:
         return chosen, 0
-    parents = await load_executions(
-        search.engine, {child.parent_id for child in chosen if child.parent_id}, search.namespace
-    )
-    kept = {parent.execution_id for parent in parents}
-    selected = [execution for execution in chosen if execution.parent_id not in kept]
+    parent_ids = {child.parent_id for child in chosen if child.parent_id}
+    kept = await load_outlines(search.engine, parent_ids, search.namespace)
+    selected = [execution for execution in chosen if execution.parent_id not in kept] if kept else chosen
     return selected, len(chosen) - len(selected)
 
 
-def _would_change(act: BulkAct, execution: Execution) -> bool:
+def _would_change(act: BulkAct, execution: Outline) -> bool:
     if act is BulkAct.REPLAY:
         return is_terminal(execution)
     if act is BulkAct.CANCEL:

@@ -10,10 +10,12 @@ import re
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.spending import CostsPage, SumCostsArgs
-from flowfabric.core.records import ExecutionCost
-from flowfabric.engine.operations.lists import load_all, members
+from flowfabric.core.records import ExecutionCost, Sharing
+from flowfabric.engine.operations.lists import load_all, load_many, members
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import Search
 from flowfabric.engine.shares import add_shares
@@ -26,6 +28,14 @@ if TYPE_CHECKING:
 RUNS_PER_CALL: Final = 5_000
 _CURSOR: Final = re.compile(r"([0-9]{1,15})@(.+)")
 """The time of the first request, which keeps a relative ``since`` fixed, and the cursor of the search."""
+
+
+class _TreeCost(msgspec.Struct, gc=False):
+    """The fields of an ``ExecutionCost`` that a sum needs. The costs of each step can be far larger."""
+
+    execution_id: str
+    tree: dict[str, int] = {}
+    sharing: Sharing | None = None
 
 
 @operation(SumCostsArgs)
@@ -41,8 +51,7 @@ async def sum_costs(engine: Context, args: SumCostsArgs, envelope: Envelope) -> 
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(criteria, cursor, RUNS_PER_CALL)
     # The costs are read first: they are small, and an execution without costs need not be decoded.
-    costs = await load_all(engine.store, ExecutionCost, dict.fromkeys(members(scan.rows)))
-    spent = {cost.execution_id: cost.tree for cost in await add_shares(engine.store, costs) if cost.tree}
+    spent = await _tree_costs(engine, members(scan.rows))
 
     totals: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
     async for spenders in scan.batches(among=spent):
@@ -57,3 +66,12 @@ async def sum_costs(engine: Context, args: SumCostsArgs, envelope: Envelope) -> 
         },
         next_cursor=scan.next_cursor and f"{now}@{scan.next_cursor}",
     )
+
+
+async def _tree_costs(engine: Context, ids: list[str]) -> dict[str, dict[str, int]]:
+    """Return the costs of the executions that have any, each with those of its descendants."""
+    costs = await load_many(engine.store, ExecutionCost, ids, _TreeCost)
+    split_ids = [cost.execution_id for cost in costs if cost.sharing]
+    split = await add_shares(engine.store, await load_all(engine.store, ExecutionCost, split_ids))
+    spent = {cost.execution_id: cost.tree for cost in costs if cost.tree and not cost.sharing}
+    return spent | {cost.execution_id: cost.tree for cost in split if cost.tree}

@@ -27,7 +27,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyPoint, TallySeries
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import TALLIES
-from flowfabric.core.records import Tally, tally_identity
+from flowfabric.core.records import Tally, TallyRow, tally_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.cursors import format_cursor
 from flowfabric.engine.operations.lists import (
@@ -36,13 +36,18 @@ from flowfabric.engine.operations.lists import (
     Row,
     list_lanes,
     load_executions,
-    newest_records,
+    load_many,
+    members,
+    merged,
+    namespaces_in,
 )
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.search import FAILED_STATES, Plan, Search, row_of
 from flowfabric.engine.tallies import HOUR_MS, MINUTE_MS
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -60,6 +65,15 @@ EXAMPLES: Final = 4
 
 Their messages are compared with the earliest failure's message to find the words that vary.
 """
+
+
+class _HourTotals(msgspec.Struct, gc=False):
+    """A ``Tally`` without its rows, of which a month has hundreds of thousands."""
+
+    tally_id: str
+    namespace: str
+    hour_at: int
+    totals: tuple[int, int] | None = None
 
 
 @operation(CountExecutionsArgs)
@@ -111,9 +125,9 @@ async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) ->
     counts = {str(state): CappedCount(count=0) for state in PublicState}
     if criteria.required_tags or criteria.flow_id or criteria.parent_id or criteria.reason:
         # These filters usually match few executions, so one search gives the counts of all states.
-        page = await search.page(criteria, None, rows_max, rows_max=rows_max)
-        if page.next_cursor is None:
-            seen = Counter(str(public_state(execution)) for execution in page.executions)
+        scan = await search.scan(criteria, None, rows_max)
+        if scan.next_cursor is None:
+            seen = Counter(str(public_state(execution)) for execution in await scan.outlines())
             return {state: CappedCount(count=seen[state]) for state in counts}
     for state in PublicState if criteria.state is None else [criteria.state]:
         counts[state] = await _capped_count(search, replace(criteria, state=state), rows_max)
@@ -125,8 +139,8 @@ async def _capped_count(search: Search, criteria: ExecutionFilter, rows_max: int
     if _is_covered(criteria, plan):
         count = await search.count_rows(plan, COUNT_MAX + 1)
         return CappedCount(count=min(count, COUNT_MAX), exact=count <= COUNT_MAX)
-    page = await search.page(criteria, None, rows_max, rows_max=rows_max)
-    return CappedCount(count=len(page.executions), exact=page.next_cursor is None)
+    scan = await search.scan(criteria, None, rows_max)
+    return CappedCount(count=len(await scan.outlines()), exact=scan.next_cursor is None)
 
 
 def _is_covered(criteria: ExecutionFilter, plan: Plan) -> bool:
@@ -146,18 +160,17 @@ async def _oldest_waiting_since(search: Search, lane: str) -> int | None:
 async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Envelope) -> VersionCounts:
     """Count the started, unfinished executions by kind and version."""
     search = await Search.begin(engine, envelope.namespace)
-    pages = [await search.page(ExecutionFilter(state=state), None, LOADED_MAX) for state in INDEXES_OF_STATE]
+    scans = [await search.scan(ExecutionFilter(state=state), None, LOADED_MAX) for state in INDEXES_OF_STATE]
+    unfinished = [execution for scan in scans for execution in await scan.outlines()]
     counts = Counter(
-        (execution.namespace, execution.execution_kind, execution.version)
-        for page in pages
-        for execution in page.executions
+        (execution.namespace, execution.execution_kind, execution.version) for execution in unfinished
     )
     versions = tuple(
         VersionCount(namespace=namespace, kind=kind, version=version, count=count)
         for (namespace, kind, version), count in sorted(counts.items())
         if version
     )
-    return VersionCounts(versions=versions, exact=all(page.next_cursor is None for page in pages))
+    return VersionCounts(versions=versions, exact=all(scan.next_cursor is None for scan in scans))
 
 
 @operation(ListFailureReasonsArgs)
@@ -219,13 +232,13 @@ async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list
                 groups.append((rows[:COUNT_MAX], len(rows) <= COUNT_MAX))
         return groups
     for state in FAILED_STATES:
-        page = await search.page(replace(criteria, state=state), None, EXAMINED_PER_CALL)
+        scan = await search.scan(replace(criteria, state=state), None, EXAMINED_PER_CALL)
         by_reason: dict[tuple[str, str], list[Row]] = defaultdict(list)
-        for execution in page.executions:
+        for execution in await scan.outlines():
             by_reason[execution.namespace, filters.reason_id_of(execution)].append(
                 (execution.completed_at or 0, execution.execution_id)
             )
-        groups += [(rows, page.next_cursor is None) for rows in by_reason.values()]
+        groups += [(rows, scan.next_cursor is None) for rows in by_reason.values()]
     return groups
 
 
@@ -237,18 +250,23 @@ async def read_tallies(engine: Context, args: ReadTalliesArgs, envelope: Envelop
     """
     now, interval_ms = await engine.store.now(), args.minutes * MINUTE_MS
     since = parse_since(args.since, now) // interval_ms * interval_ms
-    stored, more = await newest_records(
-        engine,
-        TALLIES,
-        Tally,
-        envelope.namespace,
-        None,
-        limit=TALLIES_READ_MAX,
-        since=since - since % HOUR_MS,
-    )
-    if more and stored:
-        since = stored[-1].hour_at + HOUR_MS
-    hours = {tally.identity: (tally.namespace, tally.hour_at, tally.rows) for tally in stored}
+    scopes = [(TALLIES, name) for name in await namespaces_in(engine, TALLIES, envelope.namespace)]
+    read = merged(engine, scopes, descending=True, upto=since - since % HOUR_MS)
+    listed = await read(None, TALLIES_READ_MAX + 1)
+    if len(listed) > TALLIES_READ_MAX:
+        since = listed[TALLIES_READ_MAX - 1][0] + HOUR_MS
+    identities = members(row for row in listed if row[0] + HOUR_MS > since)
+
+    hours: dict[str, tuple[str, int, Sequence[TallyRow]]] = {}
+    if not args.by and interval_ms % HOUR_MS == 0:
+        for one in await load_many(engine.store, Tally, identities, _HourTotals):
+            if one.totals is not None:
+                totals = [
+                    TallyRow(0, "", bool(has_failed), count) for has_failed, count in enumerate(one.totals)
+                ]
+                hours[tally_identity(one.tally_id)] = one.namespace, one.hour_at, totals
+    for tally in await load_many(engine.store, Tally, (one for one in identities if one not in hours), Tally):
+        hours[tally.identity] = tally.namespace, tally.hour_at, tally.rows
     for (namespace, hour_at), hour in engine.tallies.hours.items():
         if envelope.namespace in (None, namespace):
             hours[tally_identity(hour.tally_id)] = namespace, hour_at, hour.rows()

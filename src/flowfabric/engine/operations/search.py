@@ -6,7 +6,7 @@ so that all pages of a search have the same order.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ from flowfabric.engine.operations.lists import (
     load_executions,
     load_member_ids,
     load_one,
+    load_outlines,
     members,
 )
 from flowfabric.engine.operations.registry import operation
@@ -42,11 +43,11 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Container
 
     from flowfabric.contracts.filters import ExecutionFilter
+    from flowfabric.core.outlines import Outline
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
     Read = Callable[[Row | None, int], Awaitable[list[Row]]]
-    Keep = Callable[[list[Row]], Awaitable[list[tuple[Row, Execution]]]]
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000
@@ -80,6 +81,12 @@ class Plan(msgspec.Struct, frozen=True):
     order: str = ""
 
 
+class Keep(Protocol):
+    """A function that loads the matches among some rows, as whole executions or as outlines."""
+
+    async def __call__(self, rows: list[Row], *, whole: bool) -> list[tuple[Row, Outline]]: ...
+
+
 class SearchPage(NamedTuple):
     """One page of search results."""
 
@@ -96,16 +103,19 @@ class Scan:
         self.next_cursor = next_cursor
         self._keep = keep
 
-    async def batches(self, among: Container[str] | None = None) -> AsyncIterator[list[Execution]]:
-        """Yield each matching execution once, in order. If ``among`` is given, load only those ids."""
+    async def batches(self, among: Container[str] | None = None) -> AsyncIterator[list[Outline]]:
+        """Yield the outline of each match once, in order. If ``among`` is given, load only those ids."""
         rows = self.rows if among is None else [row for row in self.rows if row[1] in among]
         seen = set[str]()
         for first in range(0, len(rows), ROWS_PER_BATCH):
-            kept = await self._keep(
-                [row for row in rows[first : first + ROWS_PER_BATCH] if row[1] not in seen]
-            )
-            seen.update(row[1] for row, _ in kept)
-            yield [execution for _, execution in kept]
+            unseen = [row for row in rows[first : first + ROWS_PER_BATCH] if row[1] not in seen]
+            matches = [outline for _, outline in await self._keep(unseen, whole=False)]
+            seen.update([outline.execution_id for outline in matches])
+            yield matches
+
+    async def outlines(self) -> list[Outline]:
+        """Return the outlines of all matches, in order."""
+        return [outline async for batch in self.batches() for outline in batch]
 
 
 @operation(ListExecutionSummariesArgs)
@@ -138,6 +148,7 @@ class Search:
         self.namespace = namespace
         self._lanes = lanes
         self._scopes: dict[str, list[str]] = {}
+        self._sizes: dict[tuple[tuple[Scope, ...], int | None], int] = {}
         self._coverages: list[Coverage] | None = None
 
     @classmethod
@@ -153,12 +164,21 @@ class Search:
         limit: int,
         *,
         newest_first: bool = False,
-        rows_max: int | None = None,
     ) -> SearchPage:
         """Return the matching executions after a cursor. The filter's times must be in milliseconds."""
         plan, read, keep = await self._prepare(criteria, cursor, limit, newest_first=newest_first)
+        is_sparse = False
+
+        async def keep_whole(rows: list[Row]) -> list[tuple[Row, Execution]]:
+            # If the first rows have not filled the page, most rows do not match, and their outlines suffice.
+            nonlocal is_sparse
+            if is_sparse:
+                rows = [row for row, _ in await keep(rows, whole=False)]
+            is_sparse = True
+            return await keep(rows, whole=True)
+
         page, more, stopped_at = await lists.fill_page(
-            read, keep, row_of(cursor), limit, rows_max or lists.EXAMINED_PER_CALL
+            read, keep_whole, row_of(cursor), limit, lists.EXAMINED_PER_CALL
         )
         last = page[-1][0] if more else stopped_at
         return SearchPage(
@@ -194,28 +214,32 @@ class Search:
                 plan = Plan(self.everywhere(indexes.CREATED), order=BY_SUBMISSION)
                 read = self.reader(plan)
         read_from = {index for index, _ in plan.scopes}
+        has_second_rows = not read_from.isdisjoint((indexes.CREATED, indexes.ACTIVE))
 
-        async def keep(rows: list[Row]) -> list[tuple[Row, Execution]]:
-            loaded = await load_executions(self.engine, dict.fromkeys(members(rows)), self.namespace)
-            matching = {
-                execution.execution_id: execution
-                for execution in (map(self._as_seen, loaded) if self._lanes else loaded)
-                if filters.matches(execution, criteria)
-            }
+        async def keep(rows: list[Row], *, whole: bool) -> list[tuple[Row, Outline]]:
+            loaded = await load_outlines(self.engine, members(rows), self.namespace, whole=whole)
+            if self._lanes:
+                loaded = {member: self._as_seen(execution) for member, execution in loaded.items()}
             return [
-                (row, matching.pop(row[1]))
+                (row, loaded.pop(row[1]))
                 for row in rows
-                if row[1] in matching and not _is_second_row(row, matching[row[1]], read_from, plan.since)
+                if (execution := loaded.get(row[1])) is not None
+                and filters.matches(execution, criteria)
+                and not (has_second_rows and _is_second_row(row, execution, read_from, plan.since))
             ]
 
         return plan, read, keep
 
-    async def topmost(self, executions: list[Execution], criteria: ExecutionFilter) -> list[Execution]:
+    async def load(self, ids: list[str]) -> list[Execution]:
+        """Load the whole executions of some outlines, in order, as a list shows them."""
+        return list(map(self._as_seen, await load_executions(self.engine, ids, self.namespace)))
+
+    async def topmost(self, executions: list[Outline], criteria: ExecutionFilter) -> list[Outline]:
         """Return the executions that have no ancestor which matches the filter."""
         above = {child.execution_id: child.parent_id for child in executions if child.parent_id}
         covered = set[str]()
         while above:
-            loaded = await load_executions(self.engine, set(above.values()), self.namespace)
+            loaded = (await load_outlines(self.engine, above.values(), self.namespace)).values()
             matching = {one.execution_id for one in loaded if filters.matches(self._as_seen(one), criteria)}
             covered.update(child for child, ancestor in above.items() if ancestor in matching)
             parents = {one.execution_id: one.parent_id for one in loaded if one.parent_id}
@@ -265,7 +289,7 @@ class Search:
                 criteria.open or criteria.reason_id or criteria.state not in (None, PublicState.COMPLETED)
             )
             plans.insert(0 if is_rare else len(plans), by_state)
-        sizes = [await self.count_rows(plan, ROWS_COMPARED) for plan in plans]
+        sizes = [await self._size_of(plan) for plan in plans]
         return plans[sizes.index(min(sizes))]
 
     async def _plan_by_kind(self, criteria: ExecutionFilter, by_state: Plan | None) -> Plan | None:
@@ -277,12 +301,17 @@ class Search:
         if by_state is None or by_state.scopes == self.everywhere(indexes.CREATED):
             return plan
         # A state's index has its own order, such as that of the queue, so keep it while it is quick to read.
-        if "kind" in by_state.covers or await self.count_rows(by_state, ROWS_COMPARED) < ROWS_COMPARED:
+        if "kind" in by_state.covers or await self._size_of(by_state) < ROWS_COMPARED:
             return None
         is_all_completed = criteria.state is PublicState.COMPLETED and by_state.since is None
-        return (
-            plan if is_all_completed or await self.count_rows(plan, ROWS_COMPARED) < ROWS_COMPARED else None
-        )
+        return plan if is_all_completed or await self._size_of(plan) < ROWS_COMPARED else None
+
+    async def _size_of(self, plan: Plan) -> int:
+        """Count a plan's rows for a comparison. The counts by state compare the same plans many times."""
+        key = tuple(plan.scopes), plan.since
+        if key not in self._sizes:
+            self._sizes[key] = await self.count_rows(plan, ROWS_COMPARED)
+        return self._sizes[key]
 
     async def _plan_by_state(self, criteria: ExecutionFilter) -> Plan:
         state, lane = criteria.state, criteria.lane
@@ -385,7 +414,7 @@ class Search:
         return count
 
     async def _sorted_by_submission(self, rows: list[Row]) -> Read:
-        loaded = await load_executions(self.engine, set(members(rows)), self.namespace)
+        loaded = (await load_outlines(self.engine, members(rows), self.namespace)).values()
         ordered = sorted(
             ((execution.created_at, execution.execution_id) for execution in loaded), reverse=True
         )
