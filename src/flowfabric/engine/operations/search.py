@@ -57,7 +57,7 @@ PAGES_SORTED: Final = 10
 
 Sorting is needed because no index lists only the unfinished executions in submission order.
 """
-ROWS_PER_BATCH: Final = 256
+ROWS_PER_BATCH: Final = 500
 """The number of executions that a scan loads together. Small batches stay in the processor's cache."""
 PREVIEW_BYTES: Final = 512
 PAYLOADS_PER_LOAD: Final = 50

@@ -210,7 +210,7 @@ class PostgresStore(PackedLog):
 
     async def load_data(self, kind: str, identities: Collection[str]) -> list[bytes]:
         sql = self._statements.load_data[TABLE_OF[kind]]
-        ((data, _),) = await self._fetch_current(sql, [stored_keys(kind, identities)])
+        ((data, _),) = await self._fetch_current(sql, ["\n".join(stored_keys(kind, identities))])
         return list(data)
 
     async def read_index(
