@@ -85,9 +85,9 @@ async def test_only_the_runs_that_have_costs_are_loaded(ff, sim, monkeypatch):
     await ff.submit_many("unserved", range(3))
     load, loaded = search.load_outlines, []
 
-    async def record_and_load(engine, ids, namespace, **options):
+    async def record_and_load(engine, ids, *options):
         loaded.extend(ids)
-        return await load(engine, ids, namespace, **options)
+        return await load(engine, ids, *options)
 
     monkeypatch.setattr(search, "load_outlines", record_and_load)
     assert await ff.runs().cost(by="customer") == {"acme": {"cents": 3}}

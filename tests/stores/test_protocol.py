@@ -62,6 +62,8 @@ class TestRecords:
         assert sorted(found, key=lambda one: one.data) == [other, payload(2)]
         assert await load_many(store, StreamMeta, [counter(1).identity], StreamMeta) == [counter(1)]
         assert await load_many(store, Payload, [execution_id(9)], Payload) == []
+        containing = await load_many(store, Payload, ids, Payload, b"\x00\xff")
+        assert containing == ([other] if hasattr(store, "load_data") else found)
 
     async def test_loading_nothing_tells_the_time(self, store: Any) -> None:
         assert (await store.load([])).now <= await store.now()

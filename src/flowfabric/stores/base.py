@@ -218,8 +218,8 @@ class Store(RecordStore, Protocol):
 
     - ``async take(takes: list[Take]) -> list[Taken]`` reads queue heads. Recommended for a store that
       several processes share.
-    - ``async load_data(kind, identities) -> list[bytes]`` returns the existing records of one kind, encoded
-      and in any order. The identities are distinct. It makes scans of thousands of records faster.
+    - ``async load_data(kind, identities, containing) -> list[bytes]`` returns the encoded records of one kind
+      that exist and contain some bytes, in any order. The identities are distinct. It speeds up scans.
     - ``async list_owned_many(identities, *, limit) -> list[list[Key]]`` is ``list_owned`` in bulk.
       Recommended for a store on a server.
     - ``async rewrite_events(execution_ids, change)`` replaces each event of these executions by

@@ -68,9 +68,9 @@ class MemoryStore:
             now=await self.now(), rows=[loaded_row(key, *self._records.get(key, ())) for key in keys]
         )
 
-    async def load_data(self, kind: str, identities: Iterable[str]) -> list[bytes]:
+    async def load_data(self, kind: str, identities: Iterable[str], containing: bytes) -> list[bytes]:
         stored = (self._records.get(f"{kind}/{identity}") for identity in identities)
-        return [data for _, data in filter(None, stored)]
+        return [data for _, data in filter(None, stored) if containing in data]
 
     @property
     def batches_at_once(self) -> int:

@@ -12,11 +12,12 @@ from flowfabric.contracts import ExecutionFilter as Filter
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core import filters
 from flowfabric.core.commands import AddKindTalliesArgs, SaveTallyArgs
-from flowfabric.core.outlines import outline_type
+from flowfabric.core.outlines import FIELDS_OF_CONDITION, outline_type, required_bytes
 from flowfabric.core.records import (
     SHORT_NAMES,
     Execution,
     KindTally,
+    OverlapUse,
     Tally,
     TallyRow,
     decode_record,
@@ -71,11 +72,25 @@ async def test_an_outline_matches_each_condition_as_its_execution_does(bed):
         stored = await bed.execution(target.execution_id)
         # The failures of earlier releases have no stored group, so it is derived from further fields.
         for whole in (stored, replace(stored, reason_id="", tags={"customer": "acme"})):
-            outline = msgspec.msgpack.decode(encode_record(whole), type=outline_type())
-            assert filters.reason_id_of(outline) == filters.reason_id_of(whole)
             for name, values in CONDITIONS.items():
+                shape = outline_type(FIELDS_OF_CONDITION[name])
+                outline = msgspec.msgpack.decode(encode_record(whole), type=shape)
                 for wanted in (Filter(**{name: value}) for value in values):
                     assert filters.matches(outline, wanted) == filters.matches(whole, wanted), situation
+
+
+@pytest.mark.parametrize("text", ["a", "é" * 20, "x" * 200])
+async def test_a_match_contains_the_bytes_that_its_filter_requires(bed, text):
+    plain = await bed.execution(await bed.create(execution_kind=text, tags={"a": "b", "shop": text}))
+    policy = c.OverlapPolicy(action=c.OverlapAction.SKIP)
+    overlap = OverlapUse(newest_id="", policy=policy, merged_tags=({"shop": text},))
+    merged = replace(plain, tags={"a": "b"}, overlap=overlap)
+    for wanted in (Filter(kind=text), Filter(lane=plain.lane_id), Filter(tags={"a": "b", "shop": text})):
+        required = required_bytes(wanted, ())
+        assert required
+        for execution in (plain, merged):
+            assert filters.matches(execution, wanted)
+            assert required in encode_record(execution)
 
 
 @pytest.mark.slow
@@ -88,7 +103,9 @@ async def test_a_store_that_loads_only_whole_records_gives_the_same_results(bed,
     await bed.execute(c.SetLaneStateArgs(namespace=NAMESPACE, lane_id=lane_id, state=lane_state))
     monkeypatch.setattr(counts, "REASONS_MAX", 0)
     commands = [c.CountVersionsArgs(), c.ListFailureReasonsArgs()]
-    for wanted in (Filter(lane=lane_id), Filter(version=1), Filter(open=True), Filter(reason="e")):
+    for fields in ({"lane": lane_id}, {"version": 1}, {"open": True}, {"reason": "e"}, {"since": 1}):
+        wanted = Filter(**fields)
+        commands.append(c.SumCostsArgs(by="customer", filter=wanted))
         commands += [c.PreviewBulkArgs(act=act, filter=wanted) for act in c.BulkAct]
         commands.append(c.CountStatesArgs(filter=wanted))
         commands.append(c.ListExecutionSummariesArgs(filter=wanted, limit=3, newest_first=True))

@@ -130,7 +130,7 @@ async def test_history_is_not_loaded(bed, monkeypatch, wanted):
     await fail(bed, policy=RETRIED, tags={"shop.region": "eu"})
     history = {await fail(bed, tags={"shop.region": "eu"}) for _ in range(5)}
     loaded, load = [], bed.store.load_data
-    monkeypatch.setattr(bed.store, "load_data", lambda kind, ids: loaded.extend(ids) or load(kind, ids))
+    monkeypatch.setattr(bed.store, "load_data", lambda *args: loaded.extend(args[1]) or load(*args))
     assert len(await listed(bed, wanted)) == 1
     assert loaded
     assert history.isdisjoint(loaded)

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
 EXAMPLES: Final = 3
+PREVIEWED_FIELDS: Final = "created_at completed_at overlap phase blockers cancelled_by pause_reason"
 ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
 """The number of scans that a bulk action makes over unfinished executions.
@@ -69,7 +70,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
     example_ids, times, children, merged = list[str](), list[int](), 0, 0
-    async for matches in scan.batches():
+    async for matches in scan.batches(PREVIEWED_FIELDS):
         selected, skipped = await _select(search, args.act, criteria, matches)
         example_ids += [one.execution_id for one in selected[: EXAMPLES - len(example_ids)]]
         times += map(ended_or_created_at, selected)
@@ -226,7 +227,7 @@ async def _select(
     if act is not BulkAct.REPLAY or criteria.parent_id is not None:
         return chosen, 0
     parent_ids = {child.parent_id for child in chosen if child.parent_id}
-    kept = await load_outlines(search.engine, parent_ids, search.namespace)
+    kept = await load_outlines(search.engine, parent_ids, search.namespace, "")
     selected = [execution for execution in chosen if execution.parent_id not in kept] if kept else chosen
     return selected, len(chosen) - len(selected)
 

@@ -54,7 +54,7 @@ async def sum_costs(engine: Context, args: SumCostsArgs, envelope: Envelope) -> 
     spent = await _tree_costs(engine, members(scan.rows))
 
     totals: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
-    async for spenders in scan.batches(among=spent):
+    async for spenders in scan.batches("tags", among=spent):
         for execution in await search.topmost(spenders, criteria):
             total = totals[execution.tags.get(args.by, "")]
             for name, amount in spent[execution.execution_id].items():

@@ -27,6 +27,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs, TallyPoint, TallySeries
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import TALLIES
+from flowfabric.core.outlines import FIELDS_OF_CONDITION
 from flowfabric.core.records import Tally, TallyRow, tally_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.cursors import format_cursor
@@ -127,7 +128,8 @@ async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) ->
         # These filters usually match few executions, so one search gives the counts of all states.
         scan = await search.scan(criteria, None, rows_max)
         if scan.next_cursor is None:
-            seen = Counter(str(public_state(execution)) for execution in await scan.outlines())
+            matches = await scan.outlines(FIELDS_OF_CONDITION["state"])
+            seen = Counter(str(public_state(execution)) for execution in matches)
             return {state: CappedCount(count=seen[state]) for state in counts}
     for state in PublicState if criteria.state is None else [criteria.state]:
         counts[state] = await _capped_count(search, replace(criteria, state=state), rows_max)
@@ -161,7 +163,8 @@ async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Env
     """Count the started, unfinished executions by kind and version."""
     search = await Search.begin(engine, envelope.namespace)
     scans = [await search.scan(ExecutionFilter(state=state), None, LOADED_MAX) for state in INDEXES_OF_STATE]
-    unfinished = [execution for scan in scans for execution in await scan.outlines()]
+    fields = f"execution_kind {FIELDS_OF_CONDITION['version']}"
+    unfinished = [execution for scan in scans for execution in await scan.outlines(fields)]
     counts = Counter(
         (execution.namespace, execution.execution_kind, execution.version) for execution in unfinished
     )
@@ -234,7 +237,7 @@ async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list
     for state in FAILED_STATES:
         scan = await search.scan(replace(criteria, state=state), None, EXAMINED_PER_CALL)
         by_reason: dict[tuple[str, str], list[Row]] = defaultdict(list)
-        for execution in await scan.outlines():
+        for execution in await scan.outlines(f"completed_at {FIELDS_OF_CONDITION['reason_id']}"):
             by_reason[execution.namespace, filters.reason_id_of(execution)].append(
                 (execution.completed_at or 0, execution.execution_id)
             )

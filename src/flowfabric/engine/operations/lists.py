@@ -124,18 +124,20 @@ async def load_all(store: RecordStore, kind: type[AnyRecord], identities: Iterab
 
 
 async def load_many(
-    store: RecordStore, kind: type[Record], identities: Iterable[str], shape: type[T]
+    store: RecordStore, kind: type[Record], identities: Iterable[str], shape: type[T], containing: bytes = b""
 ) -> list[T]:
     """Load the records of a scan, each once and in any order, skipping missing ones.
 
-    ``shape`` is the record's type, or a struct with some of its fields, which is faster to decode. If the
-    store cannot supply encoded records, whole records stand in for that struct.
+    ``shape`` is the record's type, or a struct with some of its fields, which is faster to decode. Records
+    whose bytes lack ``containing`` may be skipped. If the store cannot supply encoded records, whole records
+    stand in for the struct.
     """
     wanted = dict.fromkeys(identities)
     if wanted and hasattr(store, "load_data"):
         # The usual load converts the records of store format 1, and names a corrupt record.
         with suppress(msgspec.MsgspecError, ValueError):
-            return list(map(decoder_of(cast("Any", shape)).decode, await store.load_data(kind.KIND, wanted)))
+            stored = await store.load_data(kind.KIND, wanted, containing)
+            return list(map(decoder_of(cast("Any", shape)).decode, stored))
     return cast("list[T]", await load_all(store, kind, wanted))
 
 
@@ -164,13 +166,16 @@ async def load_executions(engine: Context, ids: Iterable[str], namespace: str | 
 
 
 async def load_outlines(
-    engine: Context, ids: Iterable[str], namespace: str | None, *, whole: bool = False
+    engine: Context, ids: Iterable[str], namespace: str | None, fields: str | None, containing: bytes = b""
 ) -> dict[str, Outline]:
-    """Load outlines or whole executions by id, skipping any that do not exist in the namespace."""
-    shape = Execution if whole else outline_type()
+    """Load outlines with these fields by id, skipping any that do not exist in the namespace.
+
+    If ``fields`` is None, the executions are whole. Those whose bytes lack ``containing`` may be skipped.
+    """
+    shape = Execution if fields is None else outline_type(fields)
     return {
         execution.execution_id: execution
-        for execution in await load_many(engine.store, Execution, ids, shape)
+        for execution in await load_many(engine.store, Execution, ids, shape, containing)
         if execution.removing_since is None and (namespace is None or namespace == execution.namespace)
     }
 

@@ -6,7 +6,7 @@ so that all pages of a search have the same order.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, L
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import filters, indexes
 from flowfabric.core.indexes import SEPARATOR, index_scope
+from flowfabric.core.outlines import fields_of, required_bytes
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
     Read = Callable[[Row | None, int], Awaitable[list[Row]]]
+    Keep = Callable[[list[Row], str | None], Awaitable[list[tuple[Row, Outline]]]]
+    """A function that loads the matches among some rows: outlines with the given fields, or whole if None."""
 
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
 ROWS_COMPARED: Final = 2_000
@@ -57,7 +60,7 @@ PAGES_SORTED: Final = 10
 
 Sorting is needed because no index lists only the unfinished executions in submission order.
 """
-ROWS_PER_BATCH: Final = 500
+ROWS_PER_BATCH: Final = 256
 """The number of executions that a scan loads together. Small batches stay in the processor's cache."""
 PREVIEW_BYTES: Final = 512
 PAYLOADS_PER_LOAD: Final = 50
@@ -81,12 +84,6 @@ class Plan(msgspec.Struct, frozen=True):
     order: str = ""
 
 
-class Keep(Protocol):
-    """A function that loads the matches among some rows, as whole executions or as outlines."""
-
-    async def __call__(self, rows: list[Row], *, whole: bool) -> list[tuple[Row, Outline]]: ...
-
-
 class SearchPage(NamedTuple):
     """One page of search results."""
 
@@ -103,19 +100,19 @@ class Scan:
         self.next_cursor = next_cursor
         self._keep = keep
 
-    async def batches(self, among: Container[str] | None = None) -> AsyncIterator[list[Outline]]:
-        """Yield the outline of each match once, in order. If ``among`` is given, load only those ids."""
+    async def batches(self, fields: str, among: Container[str] | None = None) -> AsyncIterator[list[Outline]]:
+        """Yield each match once, in order, with these fields. If ``among`` is given, load only those ids."""
         rows = self.rows if among is None else [row for row in self.rows if row[1] in among]
         seen = set[str]()
         for first in range(0, len(rows), ROWS_PER_BATCH):
             unseen = [row for row in rows[first : first + ROWS_PER_BATCH] if row[1] not in seen]
-            matches = [outline for _, outline in await self._keep(unseen, whole=False)]
+            matches = [outline for _, outline in await self._keep(unseen, fields)]
             seen.update([outline.execution_id for outline in matches])
             yield matches
 
-    async def outlines(self) -> list[Outline]:
-        """Return the outlines of all matches, in order."""
-        return [outline async for batch in self.batches() for outline in batch]
+    async def outlines(self, fields: str = "") -> list[Outline]:
+        """Return all matches in order, with these fields."""
+        return [outline async for batch in self.batches(fields) for outline in batch]
 
 
 @operation(ListExecutionSummariesArgs)
@@ -173,9 +170,9 @@ class Search:
             # If the first rows have not filled the page, most rows do not match, and their outlines suffice.
             nonlocal is_sparse
             if is_sparse:
-                rows = [row for row, _ in await keep(rows, whole=False)]
+                rows = [row for row, _ in await keep(rows, "")]
             is_sparse = True
-            return await keep(rows, whole=True)
+            return await keep(rows, None)
 
         page, more, stopped_at = await lists.fill_page(
             read, keep_whole, row_of(cursor), limit, lists.EXAMINED_PER_CALL
@@ -215,9 +212,12 @@ class Search:
                 read = self.reader(plan)
         read_from = {index for index, _ in plan.scopes}
         has_second_rows = not read_from.isdisjoint((indexes.CREATED, indexes.ACTIVE))
+        tested = self._fields_of(criteria) + (" created_at lease" if has_second_rows else "")
+        containing = required_bytes(criteria, plan.covers)
 
-        async def keep(rows: list[Row], *, whole: bool) -> list[tuple[Row, Outline]]:
-            loaded = await load_outlines(self.engine, members(rows), self.namespace, whole=whole)
+        async def keep(rows: list[Row], fields: str | None) -> list[tuple[Row, Outline]]:
+            fields = None if fields is None else f"{tested} {fields}"
+            loaded = await load_outlines(self.engine, members(rows), self.namespace, fields, containing)
             if self._lanes:
                 loaded = {member: self._as_seen(execution) for member, execution in loaded.items()}
             return [
@@ -239,7 +239,8 @@ class Search:
         above = {child.execution_id: child.parent_id for child in executions if child.parent_id}
         covered = set[str]()
         while above:
-            loaded = (await load_outlines(self.engine, above.values(), self.namespace)).values()
+            fields = self._fields_of(criteria)
+            loaded = (await load_outlines(self.engine, above.values(), self.namespace, fields)).values()
             matching = {one.execution_id for one in loaded if filters.matches(self._as_seen(one), criteria)}
             covered.update(child for child, ancestor in above.items() if ancestor in matching)
             parents = {one.execution_id: one.parent_id for one in loaded if one.parent_id}
@@ -250,7 +251,13 @@ class Search:
             }
         return [execution for execution in executions if execution.execution_id not in covered]
 
+    def _fields_of(self, criteria: ExecutionFilter) -> str:
+        """Return the fields that matching reads, with those that a closed lane reads and changes."""
+        return fields_of(criteria) + (" lane_id phase blockers last_transition_at" if self._lanes else "")
+
     def _as_seen(self, execution: Execution) -> Execution:
+        if not self._lanes:
+            return execution
         return under_lane(execution, self._lanes.get((execution.namespace, execution.lane_id)))
 
     async def plan(self, criteria: ExecutionFilter, cursor: str | None = None) -> Plan:
@@ -414,7 +421,7 @@ class Search:
         return count
 
     async def _sorted_by_submission(self, rows: list[Row]) -> Read:
-        loaded = (await load_outlines(self.engine, members(rows), self.namespace)).values()
+        loaded = (await load_outlines(self.engine, members(rows), self.namespace, "created_at")).values()
         ordered = sorted(
             ((execution.created_at, execution.execution_id) for execution in loaded), reverse=True
         )

@@ -208,9 +208,9 @@ class PostgresStore(PackedLog):
         self._server_time.update(*rows[-1][3:6])
         return records.loaded(wanted, rows, self.clock)
 
-    async def load_data(self, kind: str, identities: Collection[str]) -> list[bytes]:
+    async def load_data(self, kind: str, identities: Collection[str], containing: bytes) -> list[bytes]:
         sql = self._statements.load_data[TABLE_OF[kind]]
-        ((data, _),) = await self._fetch_current(sql, ["\n".join(stored_keys(kind, identities))])
+        ((data, _),) = await self._fetch_current(sql, ["\n".join(stored_keys(kind, identities)), containing])
         return list(data)
 
     async def read_index(

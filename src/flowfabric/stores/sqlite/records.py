@@ -125,12 +125,12 @@ def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock)
     return Loaded(now=clock.read(mark_ms, offset_ms), rows=list(rows.values()))
 
 
-def load_data(connection: Connection, kind: str, identities: Iterable[str]) -> list[bytes]:
-    """Read the encoded records of one kind."""
+def load_data(connection: Connection, kind: str, identities: Iterable[str], containing: bytes) -> list[bytes]:
+    """Read the encoded records of one kind that contain some bytes."""
     rows = connection.rows(
-        f"SELECT data FROM json_each(?) AS wanted CROSS JOIN {TABLE_OF[kind]} AS stored "
-        "ON stored.key = wanted.value",
-        (_json(stored_keys(kind, identities)),),
+        f"SELECT data FROM json_each(?1) AS wanted CROSS JOIN {TABLE_OF[kind]} AS stored "
+        "ON stored.key = wanted.value WHERE ?2 IS NULL OR instr(data, ?2)",
+        (_json(stored_keys(kind, identities)), containing or None),
     )
     return [data for (data,) in rows]
 

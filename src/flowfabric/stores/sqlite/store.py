@@ -211,8 +211,10 @@ class SqliteStore(PackedLog):
             return Loaded(now=await self.now(), rows=[])
         return await self._read(lambda connection: records.load_records(connection, wanted, self.clock))
 
-    async def load_data(self, kind: str, identities: Collection[str]) -> list[bytes]:
-        return await self._read(lambda connection: records.load_data(connection, kind, identities))
+    async def load_data(self, kind: str, identities: Collection[str], containing: bytes) -> list[bytes]:
+        return await self._read(
+            lambda connection: records.load_data(connection, kind, identities, containing)
+        )
 
     async def read_index(
         self,
