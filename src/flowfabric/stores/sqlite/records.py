@@ -15,6 +15,7 @@ from flowfabric.stores.keys import (
     prefix_bounds,
     restored_key,
     stored_key,
+    stored_keys,
     stored_name,
     stored_prefix_bounds,
     stored_suffix,
@@ -24,6 +25,7 @@ from flowfabric.stores.notifications import notice_of
 from flowfabric.stores.tables import (
     COLUMNS,
     EXECUTIONS,
+    TABLE_OF,
     TABLES,
     Writes,
     index_source,
@@ -121,6 +123,16 @@ def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock)
     for name, version, data in record_rows:
         rows[name] = loaded_row(rows[name][0], version, data)
     return Loaded(now=clock.read(mark_ms, offset_ms), rows=list(rows.values()))
+
+
+def load_data(connection: Connection, kind: str, identities: Iterable[str], containing: bytes) -> list[bytes]:
+    """Read the encoded records of one kind that contain some bytes."""
+    rows = connection.rows(
+        f"SELECT data FROM json_each(?1) AS wanted CROSS JOIN {TABLE_OF[kind]} AS stored "
+        "ON stored.key = wanted.value WHERE ?2 IS NULL OR instr(data, ?2)",
+        (_json(stored_keys(kind, identities)), containing or None),
+    )
+    return [data for (data,) in rows]
 
 
 def list_keys(connection: Connection, prefix: Key, after: Key | None, limit: int) -> list[Key]:
