@@ -59,14 +59,19 @@ PATHS = (
     "/ui/executions?tag=tenth=0&state=failed&version=7",
     "/ui/search?q=the-archive",
     "/ui/search?q=nothing",
+    "/ui/search?q=01a2bbc2-8d20-76ff-b00d-ac4e7939ace1",
+    "/ui/executions?tag=tenth=0&tag=batch.id=0",
     *(f"/ui/{act}?{selection}" for act in ("delete", "replay", "cancel") for selection in SELECTIONS),
     "/ui/executions/{archive}",
+    "/ui/executions/{archive}?open={folds}",
+    "/ui/executions/{archive}?from=200ms&to=400ms",
     "/ui/executions/{archive}/steps",
     "/ui/executions/{archive}/steps?order=slowest",
     "/ui/executions/{archive}/logs",
     *(f"/ui/executions/{{archive}}/{act}" for act in ("delete", "replay", "cancel")),
     "/ui/start?kind=invoice",
     *(f"/ui/kinds?since={period}" for period in ("1h", "6h", "24h", "7d", "15d", "30d")),
+    "/ui/kinds?since=3d&kind=invoice",
     "/ui/costs",
     "/ui/costs?by=batch.id",
     *(f"/ui/costs?by=batch.id&{selection}" for selection in ("kind=invoice", "tag=tenth=0")),
@@ -77,6 +82,11 @@ PATHS = (
     "/ui/lanes",
     "/ui/lanes?versions=1",
     "/ui/budgets",
+    "/ui/budgets?since=30d",
+    "/ui/log",
+    "/ui/log?execution={archive}",
+    "/ui/locks",
+    "/ui/locks?name=lock-0",
     "/ui/schedules",
     "/v1/runs?kind=archive",
     "/v1/runs?idempotency_key=the-archive",
@@ -134,7 +144,8 @@ async def run_executions(url: str, count: int) -> None:
     """Run the executions with a real worker. The oldest is a long one.
 
     All have costs, and one in fifty fails.
-    Beside them are 60 questions, a tenth as many runs that no worker takes, a flow and a budget.
+    Beside them are 60 questions, a flow, a budget, ten locks with queues, a tenth as many runs that
+    no worker takes, and as many that a bulk action has cancelled.
     """
     ff = FlowFabric(url)
     for handler in (invoice, refund, archive):
@@ -154,6 +165,10 @@ async def run_executions(url: str, count: int) -> None:
             runs = await ff.submit_many("invoice", orders, lane=LANES[batch % 2], tags=tags)
             await ff.submit_many("transcribe", range(BATCH // 10), lane="audio")
             await runs[-1].wait()
+        for number in range(count // 200):
+            await ff.submit("refund", number, lock=f"lock-{number % 10}")
+        await ff.submit_many("announce", range(count // 10), lane="audio")
+        await ff.runs(kind="announce").cancel("for the operator log")
 
 
 async def add_past_tallies(url: str, hours: int) -> None:
@@ -193,11 +208,13 @@ async def time_paths(url: str, samples: int) -> list[Figure]:
         transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions())))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
             flow = re.findall(r'"row" href="/ui/(.*?)"', (await client.get("/ui/flows")).text)[0]
+            timeline = (await client.get(f"/ui/executions/{archive_id}")).text
+            folds = ".".join(re.findall(r'class="toggle"[^>]*open=(\w+)', timeline))
             for path in PATHS:
                 times = []
                 for _ in range(samples):
                     begun = time.perf_counter()
-                    answer = await client.get(path.format(archive=archive_id, flow=flow))
+                    answer = await client.get(path.format(archive=archive_id, flow=flow, folds=folds))
                     times.append(1_000 * (time.perf_counter() - begun))
                     assert answer.status_code < 400, (path, answer.text)
                 note = f"{answer.num_bytes_downloaded / 1_000:.1f} kB"

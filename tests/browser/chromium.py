@@ -5,7 +5,7 @@ import shutil
 import sys
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
-MISSING = "The browser tests need a Chromium: `apt-get install chromium chromium-l10n`, or set CHROMIUM to its path."
+MISSING = "The browser tests need Chromium: `apt-get install chromium chromium-l10n`, or set CHROMIUM."
 FLAGS = (
     "--disable-gpu",
     "--disable-quic",

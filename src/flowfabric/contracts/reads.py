@@ -266,7 +266,7 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
 
     Without a state filter, the newest executions come first. With a state filter, unfinished executions are
     listed in queue order (the order in which they will be processed), and finished executions by end time,
-    latest first. One call scans at most about 5,000 executions, so a page for a rarely used lane may be short
+    latest first. One call scans at most about 3,000 executions, so a page for a rarely used lane may be short
     or empty and still have a cursor.
     """
 

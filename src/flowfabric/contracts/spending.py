@@ -126,7 +126,7 @@ class ReadCostArgs(Command[Cost]):
 
 
 class CostsPage(Value):
-    """The costs of up to 5,000 selected executions."""
+    """The costs of up to 3,000 selected executions."""
 
     costs: dict[str, dict[str, Amount]]
     """The amounts by tag value and dimension. The empty string stands for executions without the tag."""

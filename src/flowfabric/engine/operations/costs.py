@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
-RUNS_PER_CALL: Final = 5_000
+RUNS_PER_CALL: Final = 3_000
 _CURSOR: Final = re.compile(r"([0-9]{1,15})@(.+)")
 """The time of the first request, which keeps a relative ``since`` fixed, and the cursor of the search."""
 

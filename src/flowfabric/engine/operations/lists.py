@@ -74,7 +74,7 @@ T = TypeVar("T")
 
 SCOPES_PER_READ: Final = 1_000
 ROWS_PER_READ: Final = 1_000
-EXAMINED_PER_CALL: Final = 5_000
+EXAMINED_PER_CALL: Final = 3_000
 """The maximum number of executions that one list call checks against its filters."""
 
 INDEXES_OF_STATE: Final[dict[PublicState, tuple[str, ...]]] = {
