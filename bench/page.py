@@ -6,16 +6,20 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import re
 import sys
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from statistics import median
 
 import httpx
 
 from bench.scene import Figure
 from flowfabric import Flow, FlowFabric, Task
+from flowfabric.cli.verbs.server import YOUNG_OBJECTS_MAX
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.limits import DAY_MS, TALLY_RETENTION_MS
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
@@ -200,10 +204,24 @@ async def find_archive(engine: Engine) -> list[str]:
     return [row.execution_id for row in listed.executions]
 
 
+@asynccontextmanager
+async def collecting_like_a_server() -> AsyncIterator[None]:
+    """Give the garbage collector the settings that ``flowfabric server`` gives it."""
+    thresholds = gc.get_threshold()
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.unfreeze()
+
+
 async def time_paths(url: str, samples: int) -> list[Figure]:
     """Request each path from an app in this process, and return the median times."""
     figures = []
-    async with Engine(store_for(url)) as engine:
+    async with Engine(store_for(url)) as engine, collecting_like_a_server():
         [archive_id] = await find_archive(engine)
         transport = httpx.ASGITransport(make_app(Service(engine, ServerOptions())))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:

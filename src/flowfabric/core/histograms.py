@@ -13,7 +13,7 @@ import struct
 from bisect import bisect_left
 from collections import defaultdict
 from contextlib import suppress
-from itertools import accumulate, zip_longest
+from itertools import accumulate, repeat, zip_longest
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def combined(histograms: Iterable[Sequence[int]]) -> list[int]:
     by_size: dict[int, list[bytes]] = defaultdict(list)
     for histogram in histograms:
         if isinstance(histogram, bytes):
-            by_size[histogram[0]].append(histogram[1:])
+            by_size[histogram[0]].append(histogram)
         else:
             plain.append(histogram)
     for size, group in by_size.items():
@@ -76,12 +76,13 @@ def _add_packed(histograms: list[bytes], size: int) -> list[int]:
 
     The even and the odd buckets are added apart, so that each sum can carry into its neighbour's place.
     """
-    buckets = max(map(len, histograms)) // size
+    buckets = (max(map(len, histograms)) - 1) // size
     pairs = (buckets + 1) // 2
-    numbers = [int.from_bytes(histogram, "little") for histogram in histograms]
-    mask = int.from_bytes((b"\xff" * size + bytes(size)) * pairs, "little")
-    even = sum(number & mask for number in numbers)
-    odd = (sum(numbers) - even) >> 8 * size
+    numbers = list(map(int.from_bytes, histograms, repeat("little")))
+    # The lowest byte of each number is the size.
+    mask = int.from_bytes((b"\xff" * size + bytes(size)) * pairs, "little") << 8
+    even = sum(map(mask.__and__, numbers)) >> 8
+    odd = (((sum(numbers) - size * len(numbers)) >> 8) - even) >> 8 * size
     counts, layout = [0] * 2 * pairs, f"<{pairs}{_FORMATS[2 * size]}"
     counts[::2] = struct.unpack(layout, even.to_bytes(2 * size * pairs, "little"))
     counts[1::2] = struct.unpack(layout, odd.to_bytes(2 * size * pairs, "little"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Final
 
@@ -131,9 +132,9 @@ async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) ->
             matches = await scan.outlines(FIELDS_OF_CONDITION["state"])
             seen = Counter(str(public_state(execution)) for execution in matches)
             return {state: CappedCount(count=seen[state]) for state in counts}
-    for state in PublicState if criteria.state is None else [criteria.state]:
-        counts[state] = await _capped_count(search, replace(criteria, state=state), rows_max)
-    return counts
+    states = list(PublicState) if criteria.state is None else [criteria.state]
+    counting = (_capped_count(search, replace(criteria, state=state), rows_max) for state in states)
+    return counts | dict(zip(map(str, states), await asyncio.gather(*counting), strict=True))
 
 
 async def _capped_count(search: Search, criteria: ExecutionFilter, rows_max: int) -> CappedCount:

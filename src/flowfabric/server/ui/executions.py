@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -84,17 +85,14 @@ async def executions(request: PageRequest) -> Context:
         filter_query(request).get("state", ""),
         request.query("cursor"),
     )
-    listed = await request.read(
-        ListExecutionSummariesArgs(filter=conditions, newest_first=True, with_input=True, cursor=cursor)
-    )
     rows_max = PAGE_ROWS_MAX if conditions.required_tags or conditions.flow_id else ROWS_COUNTED
     if conditions.parent_id:
         rows_max = CHILDREN_COUNTED
-    counted = await request.read(
-        CountStatesArgs(
-            filter=replace(conditions, state=None, retrying=False), by_lane=False, rows_max=rows_max
-        )
+    listing = ListExecutionSummariesArgs(filter=conditions, newest_first=True, with_input=True, cursor=cursor)
+    counting = CountStatesArgs(
+        filter=replace(conditions, state=None, retrying=False), by_lane=False, rows_max=rows_max
     )
+    listed, counted = await asyncio.gather(request.read(listing), request.read(counting))
     counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
     is_complete = cursor is None and listed.next_cursor is None
     # Replace the queried count with the number of listed rows if this page lists every match, or if it has

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from flowfabric.contracts.bulk import BulkState, ListBulksArgs
@@ -26,15 +27,19 @@ async def overview(request: PageRequest) -> Context:
     since_ms = parse_since(since, request.now)
     charted_ms = min(max(0, request.now - since_ms), BARS_MAX * BAR_MINUTES[-1] * MINUTE_MS)
     minutes = next(minutes for minutes in BAR_MINUTES if charted_ms <= BARS_MAX * minutes * MINUTE_MS)
-    series = await request.read(ReadTalliesArgs(since=request.now - charted_ms, minutes=minutes))
-    reasons = await request.read(ListFailureReasonsArgs(since=since))
+    completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
+    series, reasons, counted, stalled = await asyncio.gather(
+        request.read(ReadTalliesArgs(since=request.now - charted_ms, minutes=minutes)),
+        request.read(ListFailureReasonsArgs(since=since)),
+        request.read(CountStatesArgs(filter=completions, by_lane=False)),
+        stalled_queues(request),
+    )
     bulks = (await request.read(ListBulksArgs(limit=5))).bulks
     bars, interval_ms = bars_of(series, minutes, series.points), minutes * MINUTE_MS
     # The chart also has failures that were replayed since, so its total would contradict the heading.
     panels = outcome_panels(bars, is_summed=False)
     chart = Chart(series.since - series.since % interval_ms, interval_ms, panels)
-    completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
-    completed = (await request.read(CountStatesArgs(filter=completions, by_lane=False))).states["completed"]
+    completed = counted.states["completed"]
     return {
         # The precomputed totals lag by a few seconds, so use them only when there are too many completed
         # executions to count exactly.
@@ -48,7 +53,7 @@ async def overview(request: PageRequest) -> Context:
         "chart": chart if any(bars.ended) else None,
         "counts": await request.read(OPEN_WORK),
         "workers": sum(worker.alive for worker in (await request.read(WORKERS)).workers),
-        "stalled_queues": await stalled_queues(request),
+        "stalled_queues": stalled,
         "questions": (await request.read(ListQuestionsArgs())).questions[:3],
         "bulks": [bulk for bulk in bulks if bulk.state is BulkState.RUNNING or bulk.started_at >= since_ms],
         "live": {"tallies": 1},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import inspect
 import re
@@ -70,7 +71,7 @@ class PageRequest(ApiRequest):
         self.now = 0
         """The time at which the request arrived, according to the store's clock."""
         self.form: dict[str, str] = {}
-        self._reads: dict[str, Any] = {}
+        self._reads: dict[str, asyncio.Future[Any]] = {}
         # The links of a table's rows repeat most of their parameters.
         self._quoted: Callable[[str], str] = cache(quote_plus)
 
@@ -119,12 +120,13 @@ class PageRequest(ApiRequest):
     async def read(self, command: Command[R | None]) -> R:
         """Execute a read command and return its result, raising a 404 error if the result is None.
 
-        Results are cached for this request, so that all parts of a page show the same data.
+        Results are cached for this request, so that all parts of a page, which are read concurrently, show
+        the same data.
         """
         key = repr(command)
         if key not in self._reads:
-            self._reads[key] = await self.execute(command)
-        outcome: R | None = self._reads[key]
+            self._reads[key] = asyncio.ensure_future(self.execute(command))
+        outcome: R | None = await self._reads[key]
         if outcome is None:
             raise refused(404, MISSING)
         return outcome

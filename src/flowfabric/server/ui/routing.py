@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
@@ -105,7 +106,7 @@ def page(
             # Read the event log position before the page's data, so that the live stream reports changes that
             # are made while the data is being read.
             position = await position_of(request, probe) if request.may("tail_events") else None
-            context = await read(request)
+            context, navigation = await asyncio.gather(read(request), _navigation(request))
             # "live" holds the query parameters of the page's live stream, or None if the page can no longer
             # change.
             live_query = context.pop("live", {})
@@ -113,7 +114,7 @@ def page(
                 context["live"] = request.url(
                     f"live/{path.format(**request.http.path_params)}", after=position, **live_query
                 )
-            return request.render(template, **await _navigation(request), **context)
+            return request.render(template, **navigation, **context)
 
         @route("GET", f"live/{path}", "tail_events", query=(*query, "after", "tallies"))
         async def follow(request: PageRequest) -> Response:
