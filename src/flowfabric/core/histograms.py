@@ -13,7 +13,7 @@ import struct
 from bisect import bisect_left
 from collections import defaultdict
 from contextlib import suppress
-from itertools import accumulate, repeat, zip_longest
+from itertools import accumulate, zip_longest
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def _add_packed(histograms: list[bytes], size: int) -> list[int]:
     """
     buckets = (max(map(len, histograms)) - 1) // size
     pairs = (buckets + 1) // 2
-    numbers = list(map(int.from_bytes, histograms, repeat("little")))
+    numbers = [int.from_bytes(histogram, "little") for histogram in histograms]
     # The lowest byte of each number is the size.
     mask = int.from_bytes((b"\xff" * size + bytes(size)) * pairs, "little") << 8
     even = sum(map(mask.__and__, numbers)) >> 8
