@@ -15,6 +15,7 @@ from flowfabric.core.records import JournalRecord, kind_of
 from flowfabric.server import Role, ServerOptions, entry_for
 from tests.server.shop import address_of
 from tests.simulations import everywhere
+from tests.step_names import every_name
 
 log = logging.getLogger(__name__)
 log.setLevel(logging.INFO)
@@ -487,3 +488,17 @@ async def test_encrypted_values_are_described(start, visit):
     for name in ("parse", "read"):
         selection = (await visit(page[name].select)).selection
         assert ("stored with the codec" in selection, "hush" in selection) == (True, False)
+
+
+@every_name
+@pytest.mark.parametrize("in_branch", [False, True])
+async def test_a_step_has_one_row_under_the_name_that_its_user_chose(start, visit, tick, name, in_branch):
+    async def order(task: Task):
+        async def charge():
+            await task.step(name, tick)
+
+        await task.step("items", tick)
+        await (asyncio.create_task(charge()) if in_branch else charge())
+
+    page = await visit(await start(order))
+    assert [row.strip() for row in page.rows].count(name) == 1, page.rows

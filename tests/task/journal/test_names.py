@@ -2,7 +2,6 @@
 
 import asyncio
 import enum
-import hashlib
 from contextlib import suppress
 
 import pytest
@@ -13,31 +12,9 @@ from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts import RecordStepArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import roles
-from flowfabric.server.ui.timeline import timeline
 from flowfabric.task.base import runtime_of
+from tests.step_names import every_name
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, why
-
-NAMES = [
-    "items[0] charge",
-    *(f"items[0]{suffix}" for suffix in (*roles.SUFFIXES.values(), " copy", " stop")),
-    "items[0] > inner",
-    "2027/1 > archive",
-    "price > 100",
-    "note 'phase'",
-    "set_tags 'phase'",
-    "usage report",
-    "on_rollback refund",
-    "waitpoint review",
-    "ff.run.result",
-    "race",
-    "child care",
-    "left at work",
-    "flowfabric order 17",
-    "flowfabric order of the handler",
-    hashlib.sha256(b"a file").hexdigest(),
-    "x" * 249 + "[0] try",
-]
-every_name = pytest.mark.parametrize("name", NAMES, ids=lambda name: name[:32])
 
 
 def ordering(did, name, *, in_branch=False, **options):
@@ -69,8 +46,6 @@ async def test_a_step_runs_once_and_is_shown_under_its_name(sim, did, name, in_b
     assert [step.name for step in await run.steps()] == ["inner", name, "ship"]
     entries = await entries_of(sim, run)
     assert name in [row[2].strip() for row in journal_rows(entries)]
-    [(_, bars)] = timeline(entries, [], 0, None, ())
-    assert [bar.tone for bar in bars if bar.name == name] == [""]
 
 
 @every_name

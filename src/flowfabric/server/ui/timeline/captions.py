@@ -15,7 +15,7 @@ from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import listing
 from flowfabric.core.instants import relative_words
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
-from flowfabric.core.roles import Role, is_digest, role_of, step_title
+from flowfabric.core.roles import Role, role_of, step_title
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.state import public_state
 from flowfabric.server.ui.formats import amounts, look
@@ -57,8 +57,6 @@ def caption_of(story: Story, node: Node) -> Caption:
         name = group_name(segment.name) or segment.name
         return Caption(prefix=f"Branch {segment.number + 1} of", step=name)
     name, own = step_title(segment.name), node.own
-    if is_digest(name):  # Only a result stores the full name.
-        name = "a call with a long name"
     for item in reversed(own):
         if isinstance(item.source, Waitpoint):
             return _unanswered(story, item.source, name)
