@@ -56,8 +56,9 @@ function merge(page) {
   };
   for (const id of ["#nav", "#find", "#main"]) Idiomorph.morph(one(id), one(id, page), { callbacks });
   // A search or a form may lead to a page that has files of its own, which are marked.
+  const loaded = all("link[data-own]", document.head).map((sheet) => sheet.getAttribute("href"));
   for (const sheet of all("link[data-own]", page)) {
-    if (!one(`[href="${sheet.getAttribute("href")}"]`, document.head)) document.head.append(sheet);
+    if (!loaded.includes(sheet.getAttribute("href"))) document.head.append(sheet);
   }
   for (const script of all("script[data-own]", page)) import(script.getAttribute("src"));
   document.title = page.title;
