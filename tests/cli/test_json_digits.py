@@ -13,7 +13,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.cli.output import print_json
 from flowfabric.cli.values import decoded_json
 from flowfabric.client.exports import FORMATS
-from tests.digits import NUMBERS, OUT_OF_RANGE
+from tests.digits import IN_CSV, NUMBERS, OUT_OF_RANGE
 from tests.server.shop import reach
 
 VALUE = f'{{"a":{NUMBERS},"b":null}}'
@@ -71,9 +71,10 @@ def test_an_input_is_stored_shown_and_exported_with_its_digits(shell, way):
     if way == "schedule":
         shell.out("schedule", "trigger", "s")
     execution_id = msgspec.json.decode(shell.out("export"))["execution_id"]
-    exports = (["export", "--format", name] for name in FORMATS)
-    for words in (["show", execution_id], ["show", execution_id, "--json"], *exports):
+    for words in (["show", execution_id], ["show", execution_id, "--json"]):
         assert NUMBERS in shell.out(*words), words
+    for name in FORMATS:
+        assert (IN_CSV if name == "csv" else NUMBERS) in shell.out("export", "--format", name), name
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from flowfabric.client.exports import FORMATS
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.core.merge_patch import patch_document
-from tests.digits import NUMBERS, OUT_OF_RANGE
+from tests.digits import IN_CSV, NUMBERS, OUT_OF_RANGE
 from tests.server.calls import create
 from tests.server.conftest import ID
 from tests.server.links import PUBLIC, held
@@ -86,11 +86,13 @@ async def test_a_replay_keeps_the_digits_of_a_corrected_and_of_a_stored_input(po
         assert (response.status_code, await inputs(engine)) == (status, [NUMBERS])
 
 
-@pytest.mark.parametrize("value", [NUMBERS, OUT_OF_RANGE])
-async def test_a_stored_input_is_read_and_exported_with_its_digits(client, value):
+@pytest.mark.parametrize(("value", "in_csv"), [(NUMBERS, IN_CSV), (OUT_OF_RANGE, OUT_OF_RANGE)])
+async def test_a_stored_input_is_read_and_exported_with_its_digits(client, value, in_csv):
     await create(client, input_payload=list(value.encode()), namespace="default")
-    for path in (f"/v1/runs/{ID}", *(f"/v1/view/export?format={name}" for name in FORMATS)):
-        assert value in (await client.get(path)).text, path
+    assert value in (await client.get(f"/v1/runs/{ID}")).text
+    for name in FORMATS:
+        exported = await client.get(f"/v1/view/export?format={name}")
+        assert (in_csv if name == "csv" else value) in exported.text, name
 
 
 @everywhere
