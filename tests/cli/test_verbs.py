@@ -129,7 +129,7 @@ def test_show_explains_why_an_execution_waits(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--tag", "team.name=media")
     printed = shell.out("show", execution_id)
     assert "None is running for the lane 'default'." in printed
-    assert "Start a worker that claims from lane 'default' and has a handler for kind 'greet'." in printed
+    assert "Start a worker for the lane 'default' that has a handler for 'greet'." in printed
     assert "team.name=media" in printed
     assert "timeline" in printed
 

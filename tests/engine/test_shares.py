@@ -86,7 +86,7 @@ USAGE = key_for(BudgetUsage, budget_identity(BUDGET_ID))
 OWNERS = {"BudgetUsage", "QuotaPolicy", "ChildGroup", "ExecutionCost"}
 USERS = {
     "audit.py": "adds shares up",
-    "core/explain.py": "is given totals",
+    "core/explain/facts.py": "is given totals",
     "core/indexes.py": "reads counters only of quota keys, which are never split",
     "core/invariants.py": "is given totals",
     "core/rules/admission.py": "gathers quotas, and reads usage only of closed budgets, which are not split",
@@ -110,6 +110,10 @@ USERS = {
     "engine/operations/locks.py": "reads no counter; an unnoticed end of a child only lengthens its search",
     "engine/operations/quotas.py": "reads counters only of quota keys, which are never split",
     "engine/operations/unblock.py": "adds shares up; in a split budget every waiter has room",
+    "server/ui/timeline/captions.py": "is given totals",
+    "server/ui/timeline/rows.py": "is given totals",
+    "server/ui/timeline/spans.py": "is given totals",
+    "server/ui/timeline/story.py": "adds shares up; the costs of steps are never in a share",
     "stores/topics.py": "reads no counter",
 }
 

@@ -293,5 +293,5 @@ async def test_trust_lasts_until_the_next_correction(ff, sim, door):
         return run
 
     run = await again(await forked(ff, sim, Order(900), trust_journal=True))
-    assert "held back" not in await why(sim, run)
+    assert "held back" not in (await why(sim, run)).lower()
     assert "'refund'" in await why(sim, await again(run, input=Order(500)))

@@ -54,7 +54,7 @@ async def test_a_request_to_another_address_is_sent(two_runs, other):
 
 @OTHERS
 async def test_a_stream_from_another_address_is_held_back(two_runs, other):
-    assert "held back" in await two_runs(["GET /orders/42"], [other], stream=True)
+    assert "Held back" in await two_runs(["GET /orders/42"], [other], stream=True)
 
 
 async def test_a_request_that_a_cache_has_saved_shifts_no_other(two_runs):

@@ -127,8 +127,9 @@ def load_records(connection: Connection, keys: Iterable[Key], clock: StoreClock)
 
 def load_data(connection: Connection, kind: str, identities: Iterable[str], containing: bytes) -> list[bytes]:
     """Read the encoded records of one kind that contain some bytes."""
+    table = TABLE_OF[kind]
     rows = connection.rows(
-        f"SELECT data FROM json_each(?1) AS wanted CROSS JOIN {TABLE_OF[kind]} AS stored "
+        f"SELECT data FROM json_each(?1) AS wanted CROSS JOIN {table} AS stored "
         "ON stored.key = wanted.value WHERE ?2 IS NULL OR instr(data, ?2)",
         (_json(stored_keys(kind, identities)), containing or None),
     )
