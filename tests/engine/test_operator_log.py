@@ -422,7 +422,11 @@ async def trimming(engine: Engine) -> Command[Any]:
 
 
 ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
-    "answer_question": (answering, "answered", {"question": "go", "source_identity": "ada"}),
+    "answer_question": (
+        answering,
+        "answered",
+        {"question": "go", "source_identity": "ada", "verdict": "approved"},
+    ),
     "revoke_answer": (revoking_an_answer, "answer_revoked", {"person": "ada", "reason": "why"}),
     "block_execution": (blocking, "blocked", {"old": "waiting", "new": "waiting"}),
     "cancel_execution": (cancelling, "cancelled", {"old": "runnable", "reason": "why"}),

@@ -13,6 +13,7 @@ from flowfabric import Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
 from flowfabric.core.records import JournalRecord, kind_of
 from flowfabric.server import Role, ServerOptions, entry_for
+from tests.server.links import PUBLIC, held
 from tests.server.shop import address_of
 from tests.simulations import everywhere
 from tests.step_names import every_name
@@ -502,3 +503,22 @@ async def test_a_step_has_one_row_under_the_name_that_its_user_chose(start, visi
 
     page = await visit(await start(order))
     assert [row.strip() for row in page.rows].count(name) == 1, page.rows
+
+
+@pytest.mark.parametrize(("approved", "verb"), [(True, "approved"), (False, "refused")])
+@pytest.mark.parametrize("way", ["name", "link"])
+async def test_a_decision_reads_the_same_however_it_was_given(
+    start, visit, client, sim, *, way, approved, verb
+):
+    async def order(task: Task):
+        await task.wait_for_approval("ship", question="Ship it?")
+
+    run = await start(order)
+    if way == "link":
+        link = held(await run.waitpoint_link("ship", public_url=PUBLIC))
+        await client.post("/w/answer", json=link | {"payload": {"approved": approved}})
+    else:
+        await client.post(f"/v1/approvals/{run.execution_id}/ship", json={"approved": approved, "by": "ada"})
+        assert f"{verb.title()} the run order" in plain((await client.get("/ui/log")).text)
+    await sim.settle()
+    assert (await visit(run)).rows == [f"Approval Ship it? {verb} by ada"]

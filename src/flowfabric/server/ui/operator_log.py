@@ -18,7 +18,7 @@ ACTIONS_SHOWN: Final = 50
 _NOT_DETAILS: Final = frozenset({
     "act", "actor", "budget_id", "bulk_id", "filter", "fork_id", "lane_id", "lease_epoch", "lease_id", "name",
     "new", "new_soft", "old", "old_soft", "quota_policy_id", "reason", "request", "schedule", "source",
-    "source_identity", "waitpoint_id",
+    "source_identity", "verdict", "waitpoint_id",
 })  # fmt: skip
 """The fields of an entry that have their own place in its row, or that only programs need."""
 _FLAGS: Final[dict[tuple[str, object], str]] = {

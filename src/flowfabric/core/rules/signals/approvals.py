@@ -160,12 +160,17 @@ class _Verdict(msgspec.Struct):
     approved: bool
 
 
-def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
-    """Count a person's vote, replacing their earlier vote. ``waitpoint`` must be an editable copy."""
+def is_approving(payload: bytes | None) -> bool:
+    """Return whether a vote's payload approves or refuses. Raise ``InvalidInput`` if it does neither."""
     try:
-        approved = msgspec.json.decode(payload or b"", type=_Verdict).approved
+        return msgspec.json.decode(payload or b"", type=_Verdict).approved
     except (msgspec.DecodeError, ValueError, RecursionError):
         raise errors.InvalidInput(field="payload", rule="$.approved: expected true or false") from None
+
+
+def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
+    """Count a person's vote, replacing their earlier vote. ``waitpoint`` must be an editable copy."""
+    approved = is_approving(payload)
     assert waitpoint.question is not None
     if approved and waitpoint.question.arguments:
         waitpoint.question = _with_arguments(waitpoint.question, payload or b"")

@@ -13,6 +13,7 @@ from flowfabric.core.questions import is_for_anybody
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.shared.fencing import not_active
 from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.signals.approvals import is_approving
 from flowfabric.core.rules.signals.deliver import (
     APPROVAL_CATEGORY,
     Incoming,
@@ -64,6 +65,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
         waitpoint_id=waitpoint.waitpoint_id,
         question=question.name,
         source_identity=by,
+        verdict=None if question.terms is None else "approved" if is_approving(args.payload) else "refused",
     )
     return outcome
 

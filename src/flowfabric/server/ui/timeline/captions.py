@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from flowfabric.server.ui.timeline.calls import Item, Node
     from flowfabric.server.ui.timeline.story import Story
 
-_APPROVAL: Final = "approval"
+_FROM_PEOPLE: Final = ("approval", "human")
+"""The categories of the answers that are given by name and through a link."""
 
 
 class Caption(msgspec.Struct, kw_only=True):
@@ -152,10 +153,9 @@ def _answered(own: list[Item], entry: JournalRecord, name: str) -> Caption:
     asked = [value_of(item.source) for item in own if item.attachment is Role.QUESTION]
     question = str(_member(asked[-1], "text") or "") if asked else ""
     senders = list(dict.fromkeys(signal.source_identity for signal in signals if signal.source_identity))
-    if signals and signals[-1].signal_category == _APPROVAL:
-        verdict = _member(signals[-1].payload, "approved")
-        verb = "approved" if verdict is True else "refused" if verdict is False else "answered"
-        people = listing(senders if verb != "refused" else senders[-1:])
+    is_personal = bool(signals) and signals[-1].signal_category in _FROM_PEOPLE
+    if is_personal and isinstance(verdict := _member(signals[-1].payload, "approved"), bool):
+        verb, people = ("approved", listing(senders)) if verdict else ("refused", listing(senders[-1:]))
         return Caption(
             prefix="Approval", step=question or name, detail=f"{verb} by {people}" if people else verb
         )
