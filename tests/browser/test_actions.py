@@ -40,11 +40,11 @@ async def test_an_answer_can_be_undone_for_five_seconds(open_page, shop):
     run = await shop.question()
     page = await open_page("/ui/inbox")
     await stop_clock(page)
-    await button(page, "Decline").click()
+    await button(page, "Refuse").click()
     await expect(button(page, "Undo")).to_be_focused()
     await page.clock.run_for(4_900)
     await page.keyboard.press("Enter")
-    await expect(button(page, "Decline")).to_be_focused()
+    await expect(button(page, "Refuse")).to_be_focused()
     await page.clock.run_for(10_000)
 
     await button(page, "Approve").click()
@@ -72,7 +72,7 @@ async def test_a_form_is_sent_by_its_buttons_and_not_by_enter(open_page, shop, s
     await page.get_by_label("Method").select_option("voucher")
     await page.get_by_text("Comment").first.click()
     await page.get_by_label("Comment").fill("zu spät")
-    await button(page, "Decline").click()
+    await button(page, "Refuse").click()
     assert await run.result() == [
         {"approved": False, "cents": 250, "method": "voucher", "comment": "zu spät"}
     ]

@@ -14,7 +14,7 @@ from playwright.async_api import expect
 
 from flowfabric import FlowFabric, Task
 from tests.browser.chromium import FLAGS, find_chromium
-from tests.browser.site import PHONE, PICTURES, button, confirm
+from tests.browser.site import PHONE, PICTURES, button, confirm, stop_clock
 from tests.digits import NUMBERS
 from tests.server.shop import address_of, reach
 
@@ -188,3 +188,32 @@ async def test_a_choice_is_sent_with_all_its_digits(app, browser, has_choices):
         await page.get_by_label("Your name").fill("ada")
         await button(page, "Yes").click()
         assert await run.result() == list(map(str, msgspec.json.decode(NUMBERS, type=list[Decimal])))
+
+
+@pytest.mark.parametrize(("text", "message"), [("1.250", "write 1250 if"), ("-1", "at least 0")])
+async def test_an_invalid_amount_is_refused_before_the_time_to_undo_is_over(
+    app, open_page, console, text, message
+):
+    ff, requests = app
+    await ff.submit("refund")
+    await requests.get()
+    page = await open_page("/ui/inbox")
+    await stop_clock(page)
+    await type_into(page.get_by_label("Amount"), text)
+    await button(page, "Approve").click()
+    await expect_refusal(page.get_by_label("Amount"), message, console)
+
+
+async def test_checking_an_amount_does_not_send_it(app, open_page):
+    ff, requests = app
+    await ff.submit("refund")
+    await requests.get()
+    page = await open_page("/ui/inbox")
+    await stop_clock(page)
+    await type_into(page.get_by_label("Amount"), "4,50")
+    async with page.expect_response(lambda response: response.request.method == "POST") as checked:
+        await button(page, "Approve").click()
+    assert (await checked.value).status == 204
+    await button(page, "Undo").click()
+    await page.reload()
+    await expect(button(page, "Approve")).to_be_visible()

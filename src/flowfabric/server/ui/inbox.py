@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
+from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.server.forms import is_outdated, question_fields, question_payload, recorded_numbers
 from flowfabric.server.problems import refused
 from flowfabric.server.routing import DATA_BODY_BYTES
@@ -25,6 +26,8 @@ PREFIX: Final = "answer"
 SUBJECT_CHARS_MAX: Final = 120
 ARGUMENTS_CHARS_SHOWN: Final = 400_000
 """The length of all calls' arguments at which a page ends. Each card shows its arguments in full."""
+_VERDICTS: Final = {"Approve": True, "Refuse": False, "Decline": False}
+"""The labels of an approval's buttons. The last is on open pages of an earlier release."""
 
 
 @page("inbox", "inbox", "list_questions", query=("cursor",))
@@ -47,14 +50,14 @@ def form_of(question: QuestionInfo, submitted: Mapping[str, str] | None = None) 
     "POST",
     "inbox/{execution_id}/{waitpoint_id}",
     "answer_question",
-    fields={"request": (), "pressed": (), "by": (), PREFIX: (), f"{PREFIX}.*": ()},
+    fields={"request": (), "pressed": (), "by": (), "check": (), PREFIX: (), f"{PREFIX}.*": ()},
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def answer(request: PageRequest) -> Response:
     """Submit the user's answer to an open question.
 
     The question is identified by its waitpoint id, so that the answer can never go to a later question with
-    the same name.
+    the same name. With ``check``, the answer is only validated: the page does that while it offers "Undo".
     """
     lookup = ListQuestionsArgs(
         execution_id=request.execution_id, waitpoint_id=request.path_id("waitpoint_id")
@@ -66,7 +69,12 @@ async def answer(request: PageRequest) -> Response:
         )
     form = form_of(question, request.form)
     try:
-        message = await _send(request, question, form.values or {})
+        summary, payload = _read_answer(request, question, form.values or {})
+        if "check" in request.form:
+            if rule := question.payload_schema and payload_misfit(question.payload_schema, payload, "json"):
+                raise errors.InvalidInput(field="payload", rule=rule)  # noqa: TRY301 - it is shown like the others
+            return Response(status_code=204)
+        message = await _send(request, question, summary, payload)
     except errors.InvalidInput as error:
         status, problem = describe_error(request, error)
         if error.field == "payload":
@@ -80,17 +88,23 @@ async def answer(request: PageRequest) -> Response:
     return request.go_back(FlashMessage(message))
 
 
-async def _send(request: PageRequest, question: QuestionInfo, submitted: Mapping[str, str]) -> str:
-    """Deliver the answer, and return the message that reports it."""
+def _read_answer(
+    request: PageRequest, question: QuestionInfo, submitted: Mapping[str, str]
+) -> tuple[str, bytes]:
+    """Return a few words that report the answer, and its payload."""
     pressed = request.form.get("pressed", "")
     if pressed in question.choices:
-        summary, payload = f"Answered “{pressed}”", question.choices[pressed].encode()
-    elif question.quorum and pressed in ("Approve", "Decline"):
-        summary, payload = f"{pressed}d", question_payload(question, submitted, approved=pressed == "Approve")
-    elif not question.quorum and not question.choices:
-        summary, payload = "Answered", question_payload(question, submitted, approved=None)
-    else:
-        raise refused(400, "Choose one of the question's buttons.")
+        return f"Answered “{pressed}”", question.choices[pressed].encode()
+    if question.quorum and pressed in _VERDICTS:
+        approved = _VERDICTS[pressed]
+        return "Approved" if approved else "Refused", question_payload(question, submitted, approved=approved)
+    if not question.quorum and not question.choices:
+        return "Answered", question_payload(question, submitted, approved=None)
+    raise refused(400, "Choose one of the question's buttons.")
+
+
+async def _send(request: PageRequest, question: QuestionInfo, summary: str, payload: bytes) -> str:
+    """Deliver the answer, and return the message that reports it."""
     if request.request_id:
         # The same answer from the same form counts once, but a different one replaces it.
         request.request_id = str(uuid.uuid5(uuid.UUID(request.request_id), payload.hex()))

@@ -163,6 +163,17 @@ function holdAnswer(form, body, button) {
   setPending(form, true);
   one(".undo span", form).textContent = `“${button.textContent}” will be sent in 5 seconds`;
   one(".undo button", form).focus();
+  checkAnswer(form, body).catch(() => {}); // sending it reports a lost connection
+}
+
+// Shows an invalid answer at once. After the five seconds, its author may have left.
+async function checkAnswer(form, body) {
+  const response = await fetch(form.getAttribute("action"), { method: "POST", body: new URLSearchParams([...body, ["check", "1"]]) });
+  if (response.status !== 400) return;
+  const refused = new DOMParser().parseFromString(await response.text(), "text/html").getElementById(form.id);
+  if (!refused || answers.get(form)?.body !== body) return;
+  takeAnswer(form);
+  showErrors(form, refused);
 }
 
 function takeAnswer(form) {
