@@ -18,9 +18,11 @@ common tasks:
 _ALERTS: Final = """\
 alerts for a kind's first failure:
   A failure hook is a handler that is submitted for every run that ends
-  without success. Let it send your mail or chat message:
+  without success, from the first on. Let it send your mail or chat message:
+    from flowfabric import Failure
     @ff.handler
-    async def notify(task: Task, failure: Failure) -> None: ...
+    async def notify(failure: Failure) -> None:
+        if failure.state in ("failed", "expired"): ...  # not if cancelled
     @ff.handler(on_failure=notify)
     async def invoice(task: Task, order_id: int) -> None: ...
   `submit` and `schedule create` set the hook with --on-failure notify.
@@ -42,7 +44,10 @@ prints them. Inputs and results cannot be searched.""",
     "export": """\
 examples:
   flowfabric export --format spreadsheet --tag customer=acme > runs.csv
-  flowfabric export --state failed --since 1d > failures.jsonl""",
+  flowfabric export --state failed --since 1d > failures.jsonl
+
+In a spreadsheet, ' precedes text that would be read as a formula, a number or
+a date, such as =1+1 or 007.""",
     "log": """\
 examples:
   flowfabric log
