@@ -246,6 +246,15 @@ async def test_failed_children_are_replayed_through_their_topmost_failed_ancesto
     assert "No failures" in await read(client, "/ui/")
 
 
+async def test_parents_are_not_replayed_by_reason_if_that_would_drop_a_condition(client, ran):
+    for _ in range(2):
+        await ran("send_all", 1)
+    assert "Replay all with" in await read(client, "/ui/replay?state=failed&kind=send")
+    dialog = await read(client, "/ui/replay?state=failed&kind=send&lane=default")
+    assert "Replay their parents instead" in dialog
+    assert "Replay all with" not in dialog
+
+
 async def test_the_child_of_a_parent_that_has_completed_is_offered_by_itself(client, sim, ran, broken):
     await ran("try_send")
     dialog = await read(client, "/ui/replay?state=failed")

@@ -72,5 +72,5 @@ def _failure_groups(parents: tuple[ParentOfMatches, ...]) -> list[list[ParentOfM
     for parent in parents:
         run = parent.run
         if run.reason_id and not run.parent_id:
-            groups[run.namespace, run.public_state, run.reason_id].append(parent)
+            groups[run.namespace, run.execution_kind, run.public_state, run.reason_id].append(parent)
     return sorted((group for group in groups.values() if len(group) > 1), key=len, reverse=True)
