@@ -123,9 +123,9 @@ class Statements:
         ]
         self.load: Final = " UNION ALL ".join([*parts, clock])
         # The keys are the lines of one text, because the driver checks each element of an array in Python.
-        is_wanted = "key = ANY(string_to_array($1, chr(10))) AND position($2 IN data) > 0"
+        where = "key = ANY(string_to_array($1, chr(10))) AND position($2 IN data) > 0"
         self.load_data: Final = {
-            table: f"SELECT ARRAY(SELECT data FROM {schema}.{table} WHERE {is_wanted}), {_IS_CURRENT} "
+            table: f"SELECT ARRAY(SELECT data FROM {schema}.{table} WHERE {where}), {_IS_CURRENT} "
             f"FROM {schema}.state"
             for table in TABLES
         }
