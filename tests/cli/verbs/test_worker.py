@@ -146,7 +146,7 @@ def test_an_operator_answers_a_waiting_execution(shell: Shell, start_worker: Sta
     start_worker()
     execution_id = shell.submit("ask", "ada")
     open_waitpoint(shell, execution_id)
-    assert "waits for the signal 'approval'" in shell.out("show", execution_id)
+    assert "Waiting for the signal 'approval'" in shell.out("show", execution_id)
     accepted = shell.json("approve", execution_id, "--as", "grace", "--payload", '{"approved": false}')
     assert accepted["Accepted"]["effect"] == "resume_condition_satisfied"
     until(lambda: shell.state(execution_id) == "completed")
