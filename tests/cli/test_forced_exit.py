@@ -1,5 +1,9 @@
 """``flowfabric worker`` exits by its deadline, also if the event loop cannot end it."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from flowfabric.cli.exits import OK, TIMED_OUT
@@ -57,3 +61,20 @@ def test_one_signal_ends_a_worker_whose_handler_does_not_let_go(shell, start_wor
     until((shell.folder / "begun").exists)
     assert worker.stop() == code
     assert "exiting because the shutdown has passed its deadline" in worker.log_text()
+
+
+def test_a_worker_called_from_python_leaves_the_callers_process_alive(shell):
+    """The threads of the caller's other apps have the same names as those of hung handlers."""
+    Path("work.db").write_bytes(b"this is no database " * 300)
+    Path("hosted.py").write_text("from flowfabric import FlowFabric\nff = FlowFabric('sqlite:///work.db')")
+    host = """
+import threading
+from flowfabric.cli import main
+from flowfabric.cli.verbs import worker
+
+worker.THREAD_JOIN_TIMEOUT_S = 0
+threading.Thread(target=threading.Event().wait, name=worker.THREAD_PREFIX + "-other", daemon=True).start()
+print("returned", main(["worker", "hosted:ff"]))
+"""
+    ended = subprocess.run([sys.executable, "-c", host], capture_output=True, text=True, check=False)
+    assert (ended.returncode, ended.stdout) == (0, "returned 3\n"), ended.stderr

@@ -131,7 +131,8 @@ async def _serve(
         code = finished
     finally:
         steps.shutdown(wait=False, cancel_futures=True)
-        _exit_if_threads_hang(code)
+        if arguments.owns_process:
+            _exit_if_threads_hang(code)
     return code
 
 
