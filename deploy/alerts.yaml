@@ -1,4 +1,4 @@
-# Alert rules for Prometheus; see docs/operations.md.
+# Alert rules for Prometheus; see docs/monitoring.md.
 groups:
   - name: flowfabric
     rules:

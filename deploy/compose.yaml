@@ -1,4 +1,4 @@
-# PostgreSQL, a server, a worker and Prometheus on one machine; see docs/operations.md.
+# PostgreSQL, a server, a worker and Prometheus on one machine; see docs/deployment.md.
 name: flowfabric
 
 services:

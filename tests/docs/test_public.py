@@ -16,7 +16,9 @@ from tools import api
 from tools.public import API, JOURNALS_ONLY, LOW_LEVEL, PUBLIC, documented_names, is_public
 
 PROGRAMS = [*sorted((ROOT / "examples").rglob("*.py")), *sorted((ROOT / "deploy").glob("*.py"))]
-GUIDES = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").glob("*.md"))
+GUIDES = sorted((ROOT / "docs").glob("*.md"))
+SUBJECTS = [page for guide in GUIDES if (page := ROOT / "docs" / "reference" / guide.name).exists()]
+EXPLAINED = "\n".join(page.read_text(encoding="utf-8") for page in (*GUIDES, *SUBJECTS))
 
 
 def reference(page):
@@ -100,9 +102,9 @@ def test_every_error_and_contract_type_has_an_entry(module, page):
 
 
 @pytest.mark.parametrize(("owner", "variable"), [(FlowFabric, "ff"), (Task, "task"), (Run, "run")])
-def test_every_public_method_appears_in_a_guide(owner, variable):
+def test_every_public_method_appears_in_a_guide_or_its_reference_page(owner, variable):
     names = [name for name in dir(owner) if not name.startswith("_")]
-    assert [name for name in names if not re.search(rf"\b{variable}\.{name}\b", GUIDES)] == []
+    assert [name for name in names if not re.search(rf"\b{variable}\.{name}\b", EXPLAINED)] == []
     assert [name for name in names if f"#### {owner.__name__}.{name}\n" not in reference(API)] == []
 
 
