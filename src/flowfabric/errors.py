@@ -30,7 +30,7 @@ No class belongs to more than one of these nine families, because callers handle
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -107,8 +107,61 @@ def all_codes() -> tuple[str, ...]:
 # Base classes of the error families
 
 
+RuleForm = Literal["expectation", "condition", "problem"]
+"""How a rule is phrased: "at least one tag", "given together with a lock", or "the file is empty"."""
+
+_PROBLEMS: Final = {
+    "Empty": "it is empty",
+    "TooLong": "it is too long",
+    "NonPrintable": "it has a character that is not printable ASCII",
+    "InvalidUuid": "it has no valid UUID",
+    "MissingTag": "it does not begin with a partition such as {fp:7}",
+    "InvalidPartitionIndex": "its partition is not a valid number",
+    "count_limit_exceeds_hard_cap": "it is above the largest page size",
+    "edge_group_policy_already_fixed": "the member's join policy can no longer change",
+    "is in use": "it is already in use",
+    "lane_mismatch": "the run is in another lane",
+    "malformed": "it is malformed",
+    "not_object": "it is not a JSON object",
+    "patch_depth_exceeded": "the merge patch is nested too deeply",
+    "signal_name_empty": "a signal's name is empty",
+    "signature_mismatch": "its signature does not match",
+    "timeout_at_in_past": "it is in the past",
+    "too_long": "it is too long",
+    "used before": "it has been used before",
+    "waitpoint_key_mismatch": "it names the key of another waitpoint",
+    "waitpoint_key_repeated": "two waitpoints have the same key",
+    "wrong_kid": "it was signed with an unknown key",
+}
+"""The meaning of the rules that are codes. Programs compare these, so they cannot be reworded."""
+
+
+def _sentence(field: str, rule: str, value: str, rule_is: RuleForm) -> str:
+    """Return the message for a broken rule. The part of an expectation after a semicolon is advice."""
+    if rule_is == "problem" or rule in _PROBLEMS:
+        subject = f"The value {value} of {field}" if value else field
+        return f"{subject} is not valid: {_PROBLEMS.get(rule, rule).removesuffix('.')}."
+    rule, _, advice = rule.partition("; ")
+    if rule.startswith("must "):
+        demand = rule
+    else:
+        demand = f"must be {rule}" if rule_is == "condition" else f"is not valid: expected {rule}"
+        demand = demand.replace("must be not ", "must not be ", 1)
+    got = f", but got {value}" if value else ""
+    sentence = f"{field} {demand.removesuffix('.')}{got}."
+    return f"{sentence} {advice[0].upper()}{advice[1:].removesuffix('.')}." if advice else sentence
+
+
 class InvalidInput(FlowFabricError, ValueError):
-    """The request is invalid. Correct the field named in the error, then send the request again."""
+    """A value is not valid. Correct the field that the error names."""
+
+    def __init__(
+        self, message: str | None = None, /, *, rule_is: RuleForm = "expectation", **details: object
+    ) -> None:
+        if not message and rule_is != "expectation" and details.get("field") and details.get("rule"):
+            value = str(details.get("value", ""))
+            message = _sentence(str(details["field"]), str(details["rule"]), value, rule_is)
+        super().__init__(message, **details)
 
     @property
     def field(self) -> str:
@@ -128,8 +181,7 @@ class InvalidInput(FlowFabricError, ValueError):
     def _describe(self) -> str:
         if not self.field or not self.rule:
             return super()._describe()
-        got = f", got {self.value}" if "value" in self.details else ""
-        return f"{self.field}: {self.rule}{got}. Correct {self.field} and send the request again."
+        return _sentence(self.field, self.rule, self.value, "expectation")
 
 
 class NotFound(FlowFabricError):

@@ -25,7 +25,11 @@ def test_an_error_carries_no_other_one_along(monkeypatch: pytest.MonkeyPatch) ->
     ("url", "token", "told"),
     [
         ("https://ana:secret@flows.example", "ff_t", "no user and no password"),
-        ("https://flows.example", "ff_t\nff_u", "token: one word of visible ASCII characters"),
+        (
+            "https://flows.example",
+            "ff_t\nff_u",
+            "token is not valid: expected one word of visible ASCII characters",
+        ),
     ],
 )
 def test_a_wrong_address_or_token_is_a_wrong_command_line(

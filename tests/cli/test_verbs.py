@@ -92,7 +92,8 @@ def test_an_invalid_command_line_exits_with_code_2(shell: Shell, words: list[str
 def test_a_url_that_names_no_store_is_a_wrong_command_line(shell: Shell, url: str) -> None:
     assert shell.run("list", url=url)[0] == 2
     assert shell.run("migrate", url=url)[0] == 2
-    assert shell.err.startswith("error: url: ")
+    assert shell.err.startswith("error: The value ")
+    assert " of url is not valid: " in shell.err
 
 
 def test_a_value_that_the_engine_refuses_ends_with_code_1(shell: Shell) -> None:

@@ -94,7 +94,26 @@ def test_details_are_text_and_appear_in_the_message():
 def test_invalid_input_names_field_value_and_rule():
     error = errors.InvalidInput(field="tags", value="{}", rule="at least one tag")
     assert (error.field, error.value, error.rule) == ("tags", "{}", "at least one tag")
-    assert str(error) == "tags: at least one tag, got {}. Correct tags and send the request again."
+    assert str(error) == "tags is not valid: expected at least one tag, but got {}."
+
+
+@pytest.mark.parametrize(
+    ("rule", "rule_is", "message"),
+    [
+        ("a name; ask for one", "expectation", "x is not valid: expected a name, but got 7. Ask for one."),
+        ("must be str", "expectation", "x must be str, but got 7."),
+        ("given together with y", "condition", "x must be given together with y, but got 7."),
+        (
+            "the file is empty; really.",
+            "problem",
+            "The value 7 of x is not valid: the file is empty; really.",
+        ),
+        ("TooLong", "expectation", "The value 7 of x is not valid: it is too long."),
+    ],
+)
+def test_the_message_of_invalid_input_is_a_sentence_and_its_rule_is_unchanged(rule, rule_is, message):
+    error = errors.InvalidInput(field="x", value=7, rule=rule, rule_is=rule_is)
+    assert (str(error), error.details) == (message, {"field": "x", "value": "7", "rule": rule})
 
 
 def test_a_missing_execution_is_named():

@@ -47,7 +47,7 @@ def test_the_page_and_the_command_line_have_the_same_word_for_a_state():
 
 
 def test_an_unknown_state_is_refused_with_the_known_ones():
-    with pytest.raises(InvalidInput, match=r"waiting for others, running, .*, got 'asleep'"):
+    with pytest.raises(InvalidInput, match=r"waiting for others, running, .*, but got 'asleep'"):
         parse_state("asleep")
 
 

@@ -237,17 +237,32 @@ def test_a_callable_without_a_name_needs_one() -> None:
     ("options", "words"),
     [
         ({"retries": -1}, "policy"),
-        ({"timeout": 0}, "timeout: seconds or a timedelta, above 0; omit the option .* got 0"),
-        ({"deadline": "1h"}, "deadline: .* got '1h'"),
+        (
+            {"timeout": 0},
+            "timeout is not valid: expected seconds or a timedelta, above 0, but got 0. Omit the option",
+        ),
+        ({"deadline": "1h"}, "deadline is not valid: .* got '1h'"),
         ({"capabilities": {"a b"}}, "capabilities"),
-        ({"capabilities": "gpu"}, r"capabilities: a list of names, such as \['gpu'\], got 'gpu'"),
-        ({"budgets": "team"}, r"budgets: a list of names, such as \['team'\]"),
-        ({"retry_on": ["late", 5]}, "retry_on: a list of categories and exception classes, .* got 5"),
-        ({"retry_on": ConnectionError}, "retry_on: a list of categories and exception classes"),
-        ({"retry_on": [Fatal]}, "retry_on: not Fatal or a subclass of it"),
-        ({"lane": None}, "lane: a name of 1 to 64 printable ASCII characters, got None"),
-        ({"priority": "high"}, "priority: a whole number, got 'high'"),
-        ({"name": "a\n"}, "name: 1 to 256 characters without control characters"),
+        (
+            {"capabilities": "gpu"},
+            r"capabilities is not valid: expected a list of names, such as \['gpu'\], but got 'gpu'",
+        ),
+        ({"budgets": "team"}, r"budgets is not valid: expected a list of names, such as \['team'\]"),
+        (
+            {"retry_on": ["late", 5]},
+            "retry_on is not valid: expected a list of categories and exception classes, .* got 5",
+        ),
+        (
+            {"retry_on": ConnectionError},
+            "retry_on is not valid: expected a list of categories and exception classes",
+        ),
+        ({"retry_on": [Fatal]}, "retry_on must not be Fatal or a subclass of it"),
+        (
+            {"lane": None},
+            "lane is not valid: expected a name of 1 to 64 printable ASCII characters, but got None",
+        ),
+        ({"priority": "high"}, "priority is not valid: expected a whole number, but got 'high'"),
+        ({"name": "a\n"}, "name is not valid: expected 1 to 256 characters without control characters"),
     ],
     ids=str,
 )

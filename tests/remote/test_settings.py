@@ -33,7 +33,9 @@ async def test_a_token_is_taken_without_the_line_break_of_its_file(token: str) -
 
 @pytest.mark.parametrize("token", ["\n", f"{TOKEN}\n{TOKEN}", f"{TOKEN} # mine", "ff_sécret"])
 def test_a_malformed_token_is_refused_as_an_invalid_setting(token: str) -> None:
-    with pytest.raises(errors.InvalidInput, match="token: one word of visible ASCII") as refused:
+    with pytest.raises(
+        errors.InvalidInput, match="token is not valid: expected one word of visible ASCII"
+    ) as refused:
         HttpEngine("http://localhost", token=token)
     assert "secret" not in str(refused.value)
 
@@ -50,7 +52,7 @@ def test_a_malformed_token_is_refused_as_an_invalid_setting(token: str) -> None:
     ],
 )
 def test_a_malformed_url_is_refused_as_an_invalid_setting(url: str, rule: str) -> None:
-    with pytest.raises(errors.InvalidInput, match=f"url: {rule}") as refused:
+    with pytest.raises(errors.InvalidInput, match=f"url is not valid: expected {rule.partition('; ')[0]}") as refused:
         HttpEngine(url)
     assert "secret" not in str(refused.value)
 

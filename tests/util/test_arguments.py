@@ -18,15 +18,19 @@ from flowfabric.sync import FlowFabric as SyncFlowFabric
 WRONG: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"idempotencykey": "a"}, TypeError, "no option 'idempotencykey'; did you mean 'idempotency_key'"),
     ({"hue": "red"}, TypeError, "no option 'hue'; there are: budgets, creator, "),
-    ({"delay": "5m"}, InvalidInput, "delay: .*got '5m'"),
-    ({"delay": nan}, InvalidInput, "delay: .*got nan"),
-    ({"delay": inf}, InvalidInput, "delay: .*got inf"),
-    ({"deadline": datetime(2030, 1, 1)}, InvalidInput, "deadline: .*replace.tzinfo=UTC."),  # noqa: DTZ001
-    ({"deadline": "tomorrow"}, InvalidInput, "deadline: .*seconds or a timedelta"),
-    ({"budgets": "team"}, InvalidInput, r"budgets: a list of names, such as \['team'\], got 'team'"),
-    ({"priority": "high"}, InvalidInput, "priority: a whole number, got 'high'"),
-    ({"lane": 5}, InvalidInput, "lane: the name of a lane, got 5"),
-    ({"tags": ["team"]}, InvalidInput, "tags: labels such as"),
+    ({"delay": "5m"}, InvalidInput, "delay is not valid: .*got '5m'"),
+    ({"delay": nan}, InvalidInput, "delay is not valid: .*got nan"),
+    ({"delay": inf}, InvalidInput, "delay is not valid: .*got inf"),
+    ({"deadline": datetime(2030, 1, 1)}, InvalidInput, "deadline is not valid: .*replace.tzinfo=UTC."),  # noqa: DTZ001
+    ({"deadline": "tomorrow"}, InvalidInput, "deadline is not valid: .*seconds or a timedelta"),
+    (
+        {"budgets": "team"},
+        InvalidInput,
+        r"budgets is not valid: expected a list of names, such as \['team'\], but got 'team'",
+    ),
+    ({"priority": "high"}, InvalidInput, "priority is not valid: expected a whole number, but got 'high'"),
+    ({"lane": 5}, InvalidInput, "lane is not valid: expected the name of a lane, but got 5"),
+    ({"tags": ["team"]}, InvalidInput, "tags is not valid: expected labels such as"),
 ]
 
 
@@ -75,11 +79,11 @@ async def test_an_undecorated_function_is_refused_with_advice(app: FlowFabric) -
 async def test_a_flow_and_its_key_are_looked_at_before_anything_is_submitted(app: FlowFabric) -> None:
     with pytest.raises(TypeError, match=r"None is not a flow; create one with `ff.flow\(kind\)`"):
         await app.submit_flow(None)  # type: ignore[arg-type]
-    with pytest.raises(InvalidInput, match="kind: 1 to 256 characters"):
+    with pytest.raises(InvalidInput, match="kind is not valid: expected 1 to 256 characters"):
         app.flow("")
     flow = app.flow("one")
     flow.add("greet")
-    with pytest.raises(InvalidInput, match="idempotency_key: a str"):
+    with pytest.raises(InvalidInput, match="idempotency_key is not valid: expected a str"):
         await app.submit_flow(flow, idempotency_key=5)  # type: ignore[arg-type]
     first, second = [await app.submit_flow(flow, idempotency_key="") for _ in range(2)]
     assert first.flow_id != second.flow_id
@@ -88,13 +92,16 @@ async def test_a_flow_and_its_key_are_looked_at_before_anything_is_submitted(app
 async def test_names_ids_and_amounts_are_told_from_other_things(app: FlowFabric) -> None:
     run = await app.submit("greet")
     refused: list[tuple[Callable[[], Any], str]] = [
-        (lambda: app.run(run), "execution_id: the id of an execution, such as run.execution_id"),  # type: ignore[arg-type]
-        (lambda: app.flow_run(None), "flow_id: the id of a flow"),  # type: ignore[arg-type]
-        (lambda: app.budget(None), "name: the name or id of a budget, got None"),  # type: ignore[arg-type]
+        (
+            lambda: app.run(run),
+            "execution_id is not valid: expected the id of an execution, such as run.execution_id",
+        ),  # type: ignore[arg-type]
+        (lambda: app.flow_run(None), "flow_id is not valid: expected the id of a flow"),  # type: ignore[arg-type]
+        (lambda: app.budget(None), "name is not valid: expected the name or id of a budget, but got None"),  # type: ignore[arg-type]
         (lambda: budget_creation("team", "default", hard=5), "hard: amounts by their dimension, such as"),  # type: ignore[arg-type]
         (
             lambda: budget_creation("team", "default", soft={"usd": 0.5}),
-            r"soft\['usd'\]: a whole number, got 0.5",
+            r"soft\['usd'\] is not valid: expected a whole number, but got 0.5",
         ),  # type: ignore[dict-item]
     ]
     for call, words in refused:
@@ -107,7 +114,9 @@ async def test_a_time_to_wait_is_a_number_or_a_timedelta(app: FlowFabric) -> Non
     for over in (0, -1, timedelta(0)):
         with pytest.raises(TimeoutError):
             await run.result(timeout=over)
-    with pytest.raises(InvalidInput, match="timeout: seconds or a timedelta, got '5s'"):
+    with pytest.raises(
+        InvalidInput, match="timeout is not valid: expected seconds or a timedelta, but got '5s'"
+    ):
         await run.result(timeout="5s")  # type: ignore[arg-type]
 
 
@@ -133,5 +142,5 @@ def test_members_may_be_given_one_by_one_or_in_a_list() -> None:
 
 def test_an_invalid_duration_of_an_app_is_refused_with_its_name() -> None:
     for name in ("retention", "reclaim_grace"):
-        with pytest.raises(InvalidInput, match=f"{name}: seconds or a timedelta, 0 or more, got '7d'"):
+        with pytest.raises(InvalidInput, match=f"{name} is not valid: .*, 0 or more, but got '7d'"):
             FlowFabric("memory://", **{name: "7d"})  # type: ignore[arg-type]

@@ -187,7 +187,7 @@ async def test_a_value_that_cannot_be_carried_is_refused_and_never_dropped(ff, s
         await ff.submit("current", tags=full)
     with (
         setting(tenant, 5),
-        pytest.raises(InvalidInput, match="a str in the context variable 'tenant', got int"),
+        pytest.raises(InvalidInput, match="a str in the context variable 'tenant', but got int"),
     ):
         await ff.submit("current")
     with setting(tenant, "x" * 100_000), pytest.raises(InvalidInput, match="tags"):

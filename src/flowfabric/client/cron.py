@@ -29,7 +29,7 @@ class When:
         try:
             self.timing = msgspec.convert(fields | times, ScheduleTiming)
         except msgspec.ValidationError as error:
-            raise InvalidInput(field="schedule", rule=str(error)) from None
+            raise InvalidInput(field="schedule", rule=str(error), rule_is="problem") from None
         self.timing.validate()
 
     def __repr__(self) -> str:

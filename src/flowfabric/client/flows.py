@@ -35,6 +35,7 @@ from flowfabric.client.run_calls import (
 from flowfabric.client.runs import ENDED as RUN_ENDED
 from flowfabric.client.runs import SAFETY_POLL_MS, Run
 from flowfabric.client.submissions import Submissions, SubmitOptions, require_options
+from flowfabric.client.timeouts import result_timeout
 from flowfabric.contracts.flows import (
     AllOfEdges,
     AnyOfEdges,
@@ -67,7 +68,7 @@ from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, Ide
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.reruns.branches import waiting_for_others
-from flowfabric.util.arguments import refusal, require, seconds
+from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine, Clock
@@ -595,7 +596,7 @@ class FlowRun:
 
         views: dict[str, RunView]
         if (calls := handler_calls()) is None:
-            async with asyncio.timeout(seconds(timeout, "timeout")):
+            async with result_timeout(timeout, lambda: f"The flow {self.flow_id}"):
                 views = (await self._outcome(self._sender, await self.wait())).unwrap()
         else:
             awaited = Awaited(f"the flow {self.flow_id}", look, dict[str, RunView], self._wait_here)

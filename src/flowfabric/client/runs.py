@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
@@ -23,6 +22,7 @@ from flowfabric.client.run_calls import (
     send,
     timeout_ms_of,
 )
+from flowfabric.client.timeouts import result_timeout
 from flowfabric.client.updates import Updates
 from flowfabric.codec import decode_result, encode_message
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
@@ -47,7 +47,7 @@ from flowfabric.handlers import BoundCall
 from flowfabric.handlers.key_functions import submitted_lock
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.reruns.calls import engine_code
-from flowfabric.util.arguments import amounts, refusal, require, seconds
+from flowfabric.util.arguments import amounts, refusal, require
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -195,7 +195,7 @@ class Run(Generic[T]):
             RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
         """
         if (calls := handler_calls()) is None:
-            async with asyncio.timeout(seconds(timeout, "timeout")):
+            async with result_timeout(timeout, self._subject):
                 with reading_values():
                     view = await self.wait()
         else:
@@ -203,6 +203,9 @@ class Run(Generic[T]):
             awaited = self._awaited(execution_id, must_succeed=True)
             view = await calls.wait(self._sender, ("run.result", execution_id), awaited, timeout_ms)
         return self.result_of(view)
+
+    def _subject(self) -> str:
+        return f"The run {self._execution_id}" if self._execution_id else "The run"
 
     async def wait(self) -> RunView:
         """Wait for the execution to end, successfully or not, and return a snapshot of its final state.
@@ -363,7 +366,7 @@ class Run(Generic[T]):
         """Return the fields of a replay or a fork for a new input and its lock."""
         if value is None:
             if lock is not None:
-                raise refusal("lock", lock, "given together with a new input")
+                raise refusal("lock", lock, "given together with a new input", rule_is="condition")
             return {}
         if isinstance(value, BoundCall):
             handler: Handler[..., Any] | None = value.handler

@@ -253,7 +253,9 @@ async def schedule_creation(
     """
     for option in ("execution_id", "idempotency_key", "deadline"):
         if options.get(option):
-            raise refusal(option, options.get(option), "absent: a schedule submits many executions")
+            raise refusal(
+                option, options.get(option), "absent: a schedule submits many executions", rule_is="condition"
+            )
     if isinstance(delay := options.get("delay"), datetime):
         raise refusal("delay", delay, "seconds or a timedelta: a schedule submits many executions")
     require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")

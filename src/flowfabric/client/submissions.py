@@ -130,6 +130,9 @@ _RULES: Final[dict[str, tuple[type[Any], str]]] = {
 }
 
 
+USE_BIND: Final = "To pass several or named arguments to a handler, submit handler.bind(1, b=2)."
+
+
 def require_options(options: SubmitOptions) -> None:
     """Validate submission options.
 
@@ -137,7 +140,7 @@ def require_options(options: SubmitOptions) -> None:
         TypeError: an option is unknown.
         InvalidInput: a value has the wrong type, or a datetime is naive.
     """
-    require_known(options, OPTION_NAMES)
+    require_known(options, OPTION_NAMES, USE_BIND)
     for name, value in options.items():
         kind, rule = _RULES.get(name, (object, ""))
         if value is not None and not isinstance(value, kind):
@@ -150,7 +153,12 @@ def require_options(options: SubmitOptions) -> None:
     amounts(options.get("limits"), "limits")
     _time_of(options.get("delay"), "delay")
     if _key_window_ms(options) is not None and not options.get("idempotency_key"):
-        raise refusal("key_window", options.get("key_window"), "given together with an idempotency_key")
+        raise refusal(
+            "key_window",
+            options.get("key_window"),
+            "given together with an idempotency_key",
+            rule_is="condition",
+        )
     _time_of(options.get("deadline"), "deadline")
 
 
@@ -210,7 +218,12 @@ class Submissions:
             if registered is not None and quota_key is None:
                 quota_key = registered.quota_key_of(payload, encoding)
             if registered is not None and quota_key and (policy is None or policy.quota_policy_id is None):
-                raise refusal("quota_key", quota_key, "given together with a quota, here or at the handler")
+                raise refusal(
+                    "quota_key",
+                    quota_key,
+                    "given together with a quota, here or at the handler",
+                    rule_is="condition",
+                )
             lock = lock_for(registered, options, value, payload, encoding)
             command = CreateExecutionArgs(
                 execution_id=_ids.mint(lock or quota_key) if execution_id is None else execution_id,
@@ -256,12 +269,15 @@ class Submissions:
             policy = with_size_at_most(policy, handler.parameters.max_items)
             if not is_queued(given) and options.get("lock") is None and handler.lock is None:
                 raise refusal(
-                    "overlap", options.get("overlap"), "given together with a lock, here or at the handler"
+                    "overlap",
+                    options.get("overlap"),
+                    "given together with a lock, here or at the handler",
+                    rule_is="condition",
                 )
         if options.get("execution_id") is not None:
             if not is_queued(policy):
                 rule = 'absent unless overlap="queue": the submission may get a run that exists'
-                raise refusal("execution_id", options.get("execution_id"), rule)
+                raise refusal("execution_id", options.get("execution_id"), rule, rule_is="condition")
             policy = overlap_policy("queue")
         guard = current_guard.get()
         parts = {"carried_tags": self.carried.compared, "submitted_by": guard and guard.submitter_id}
@@ -421,7 +437,10 @@ class Submissions:
         for name in ("idempotency_key", "execution_id", "key_window"):
             if (value := options.get(name)) is not None:
                 raise refusal(
-                    name, value, "absent: a child is identified by its position in its parent's journal"
+                    name,
+                    value,
+                    "absent: a child is identified by its position in its parent's journal",
+                    rule_is="condition",
                 )
         require_queued(options.get("overlap"), "for a child; use task.submit(..., detach=True)")
 

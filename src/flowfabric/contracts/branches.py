@@ -158,7 +158,7 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
             raise InvalidInput(field="waits", value="()", rule="something to wait for")
         if self.execution_id in self.executions:
             rule = "other executions: one that waits for its own end would wait for ever"
-            raise InvalidInput(field="executions", value=self.execution_id, rule=rule)
+            raise InvalidInput(field="executions", value=self.execution_id, rule=rule, rule_is="condition")
         for wait in self.waits:
             check_matchers(wait.resume_condition)
             validate_composite(wait.resume_condition)

@@ -130,6 +130,7 @@ class CreateBudgetArgs(Command[CreateBudgetResult]):
                 field="reset_interval_ms",
                 value=self.reset_interval_ms,
                 rule=f"0, or {BUDGET_PERIOD_MS_MIN} or more",
+                rule_is="condition",
             )
 
 

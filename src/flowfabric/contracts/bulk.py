@@ -155,7 +155,7 @@ class StartBulkArgs(Command[BulkView]):
         _require_selective(self.act, self.filter)
         if self.act is not BulkAct.REPLAY and (self.keep_journal or self.trust_journal or self.at_once):
             rule = "replay, to use keep_journal, trust_journal or at_once"
-            raise InvalidInput(field="act", value=self.act, rule=rule)
+            raise InvalidInput(field="act", value=self.act, rule=rule, rule_is="condition")
 
 
 class AdvanceBulkArgs(Command[BulkView | None]):

@@ -124,7 +124,9 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
         for child in self.children:
             child.validate()
             if child.idempotency_key:
-                raise InvalidInput(field="idempotency_key", value=child.idempotency_key, rule="absent")
+                raise InvalidInput(
+                    field="idempotency_key", value=child.idempotency_key, rule="absent", rule_is="condition"
+                )
 
 
 class ChildrenCancelled(Outcome, tag="Cancelled"):

@@ -161,4 +161,6 @@ def _check_count(body: Count, path: str) -> None:
 
 
 def _validation_error(problem: str, path: str) -> CompositeValidationError:
-    return CompositeValidationError(field="resume_condition", rule=f"{problem} at path {path or '<root>'}")
+    return CompositeValidationError(
+        field="resume_condition", rule=f"{problem} at path {path or '<root>'}", rule_is="problem"
+    )

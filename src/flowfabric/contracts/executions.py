@@ -288,7 +288,9 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     def validate(self) -> None:
         """Require a fence for recording a sleep."""
         if self.sleep is not None and self.fence is None:
-            raise InvalidInput(field="fence", value=None, rule="required to record a sleep")
+            raise InvalidInput(
+                field="fence", value=None, rule="required to record a sleep", rule_is="condition"
+            )
 
 
 class ExecutionHeldBack(Outcome, tag="HeldBack"):
@@ -471,7 +473,9 @@ def require_input_for(payload: bytes | None, **options: str | None) -> None:
     """Raise ``InvalidInput`` if a correction has one of these options, but no new input."""
     for name, value in options.items():
         if value is not None and payload is None:
-            raise InvalidInput(field=name, value=value, rule="given together with a new input")
+            raise InvalidInput(
+                field=name, value=value, rule="given together with a new input", rule_is="condition"
+            )
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):

@@ -438,7 +438,10 @@ class SubmitFlowArgs(Command[SubmitFlowResult]):
             payload_bytes += len(execution.input_payload)
             if execution.idempotency_key:
                 raise InvalidInput(
-                    field="executions", value=execution.execution_id, rule="without idempotency keys"
+                    field="executions",
+                    value=execution.execution_id,
+                    rule="without idempotency keys",
+                    rule_is="condition",
                 )
         if payload_bytes > SUBMIT_BYTES_MAX:
             raise InvalidInput(

@@ -202,4 +202,4 @@ def _encode_text(value: str) -> bytes:
 
 
 def _corrupt(rule: str) -> Corruption:
-    return Corruption(field="handle", rule=rule)
+    return Corruption(field="handle", rule=rule, rule_is="problem")

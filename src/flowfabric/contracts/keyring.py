@@ -175,7 +175,7 @@ def _check_rotation(kid: str, secret_hex: str, grace_ms: int) -> None:
     _check_kid(kid, "new_kid")
     _check_secret(secret_hex, "new_secret_hex")
     if not 0 <= grace_ms <= SAFE_INTEGER_MAX:
-        raise InvalidGraceMs(field="grace_ms", value=grace_ms, rule="0 to 2**53-1")
+        raise InvalidGraceMs(field="grace_ms", value=grace_ms, rule="0 to 2**53-1", rule_is="condition")
 
 
 def _check_kid(kid: str, field: str) -> None:

@@ -45,16 +45,26 @@ class OverlapPolicy(Value):
     def validate(self) -> None:
         """Check that the limits fit the action."""
         if (self.action is OverlapAction.BATCH) is not bool(self.size):
-            raise InvalidInput(field="overlap.size", value=self.size, rule="at least 1, and only for batch")
+            raise InvalidInput(
+                field="overlap.size",
+                value=self.size,
+                rule="at least 1, and only for batch",
+                rule_is="condition",
+            )
         if self.wait_ms and self.action not in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
             raise InvalidInput(
-                field="overlap.wait_ms", value=self.wait_ms, rule="only for debounce and batch"
+                field="overlap.wait_ms",
+                value=self.wait_ms,
+                rule="only for debounce and batch",
+                rule_is="condition",
             )
         if self.at_most_ms is not None and (
             self.action is not OverlapAction.DEBOUNCE or self.at_most_ms < self.wait_ms
         ):
             rule = "at least wait_ms, and only for debounce"
-            raise InvalidInput(field="overlap.at_most_ms", value=self.at_most_ms, rule=rule)
+            raise InvalidInput(
+                field="overlap.at_most_ms", value=self.at_most_ms, rule=rule, rule_is="condition"
+            )
 
 
 def with_size_at_most(policy: OverlapPolicy | None, items: int | None) -> OverlapPolicy | None:

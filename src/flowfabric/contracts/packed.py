@@ -49,7 +49,7 @@ def refusal_of(error: msgspec.ValidationError) -> InvalidInput:
     {'field': 'tags', 'rule': 'Expected `str`'}
     """
     rule, _, path = str(error).partition(" - at `")
-    return InvalidInput(field=path.rpartition("$")[2].strip("`.") or "body", rule=rule)
+    return InvalidInput(field=path.rpartition("$")[2].strip("`.") or "body", rule=rule, rule_is="problem")
 
 
 _ENCODERS: Final = {MSGPACK: msgspec.msgpack.encode, JSON: msgspec.json.encode}

@@ -107,4 +107,4 @@ def parse_partition_key(text: str) -> Partition:
 
 
 def _key_error(text: str, rule: str) -> PartitionKeyError:
-    return PartitionKeyError(field="partition_key", value=repr(text[:64]), rule=rule)
+    return PartitionKeyError(field="partition_key", value=repr(text[:64]), rule=rule, rule_is="problem")

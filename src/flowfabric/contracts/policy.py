@@ -239,7 +239,7 @@ def policy_from_builtins(raw: Any) -> ExecutionPolicy | None:
     try:
         return msgspec.convert(raw, ExecutionPolicy)
     except msgspec.ValidationError as error:
-        raise InvalidPolicyJson(field="policy", rule=f"malformed: {error}") from error
+        raise InvalidPolicyJson(field="policy", rule=f"malformed: {error}", rule_is="problem") from error
 
 
 def _normalise_routing(raw: dict[str, Any]) -> dict[str, Any]:
@@ -250,7 +250,9 @@ def _normalise_routing(raw: dict[str, Any]) -> dict[str, Any]:
         return raw
     routing = {} if routing is None else routing
     if not isinstance(routing, dict):
-        raise InvalidPolicyJson(field="policy.routing_requirements", rule="routing_requirements:not_object")
+        raise InvalidPolicyJson(
+            field="policy.routing_requirements", rule="routing_requirements:not_object", rule_is="problem"
+        )
     required = check_capabilities(routing.get("required_capabilities", ()))
     if not _is_empty(top_level):
         required = check_capabilities((*required, *check_capabilities(top_level)))
@@ -271,7 +273,7 @@ _NESTED_POLICIES: dict[str, type[Value]] = {
 def _reject_unknown_fields(raw: dict[str, Any], struct_type: type[Value], path: str) -> None:
     for name, value in raw.items():
         if name not in struct_type.__struct_fields__ and not _is_empty(value):
-            raise InvalidPolicyJson(field=f"{path}.{name}", rule=f"{name}:not_supported")
+            raise InvalidPolicyJson(field=f"{path}.{name}", rule=f"{name}:not_supported", rule_is="problem")
 
 
 def _is_empty(value: Any) -> bool:
@@ -314,7 +316,7 @@ def _check_token(token: Any, side: str) -> None:
 def _capability_error(side: str, rule: str, value: str | None = None) -> InvalidCapabilities:
     field = f"{side}_capabilities"
     value_detail = {} if value is None else {"value": value}
-    return InvalidCapabilities(field=field, rule=f"{side}:{rule}", **value_detail)
+    return InvalidCapabilities(field=field, rule=f"{side}:{rule}", **value_detail, rule_is="problem")
 
 
 def capabilities_match(required: Iterable[str], offered: Iterable[str]) -> bool:

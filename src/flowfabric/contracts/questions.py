@@ -106,7 +106,9 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
             raise InvalidInput(field="quorum", value=terms.quorum, rule=f"at most the {people} who are asked")
         if (terms.escalate_after_ms is None) == bool(terms.escalate_to):
             raise InvalidInput(
-                field="escalate_to", rule="give both escalate_after and escalate_to, or neither"
+                field="escalate_to",
+                rule="give both escalate_after and escalate_to, or neither",
+                rule_is="problem",
             )
 
 

@@ -231,7 +231,7 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
         if self.timing is not None and self.submission is not None:
             _check_definition(self.timing, self.submission)
         elif self.timing is not None or self.submission is not None or not self.by_handler:
-            raise InvalidInput(field="submission", rule="given together with a timing")
+            raise InvalidInput(field="submission", rule="given together with a timing", rule_is="condition")
 
 
 class ChangeScheduleArgs(Command[ScheduleUpdated]):
@@ -319,7 +319,7 @@ class BackfillScheduleArgs(Command[BackfillQueued]):
     def validate(self) -> None:
         """Check that ``end`` is not before ``start``."""
         if self.end < self.start:
-            raise InvalidInput(field="end", value=self.end, rule="not before start")
+            raise InvalidInput(field="end", value=self.end, rule="not before start", rule_is="condition")
 
 
 class DescribeScheduleArgs(Command[ScheduleInfo]):
@@ -349,6 +349,10 @@ def _check_definition(timing: ScheduleTiming, submission: CreateExecutionArgs) -
     submission.validate()
     for field in ("idempotency_key", "delay_until", "execution_deadline_at"):
         if getattr(submission, field):
-            raise InvalidInput(field=field, rule="absent: it fits one execution, and a schedule submits many")
+            raise InvalidInput(
+                field=field,
+                rule="absent: it fits one execution, and a schedule submits many",
+                rule_is="condition",
+            )
     if len({*submission.tags, SCHEDULE_TAG, SCHEDULED_AT_TAG}) > TAGS_MAX:
         raise InvalidInput(field="tags", rule=f"at most {TAGS_MAX - 2}: a schedule adds two of its own")

@@ -189,6 +189,8 @@ class ReadSummaryArgs(Command[SummaryDocument | None]):
 
 def _check_count_limit(count_limit: int) -> None:
     if count_limit < 1:
-        raise InvalidInput(field="count_limit", value=count_limit, rule="count_limit must be >= 1")
+        raise InvalidInput(
+            field="count_limit", value=count_limit, rule="count_limit must be >= 1", rule_is="problem"
+        )
     if count_limit > STREAM_READ_HARD_CAP:
         raise InvalidInput(field="count_limit", value=count_limit, rule="count_limit_exceeds_hard_cap")

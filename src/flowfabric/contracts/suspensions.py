@@ -284,7 +284,7 @@ def _check_deadline(timeout_at: int | None, now_ms: int | None) -> None:
 
 
 def _invalid_input(field: str, rule: str) -> InvalidInput:
-    return InvalidInput(field=field, rule=rule)
+    return InvalidInput(field=field, rule=rule, rule_is="problem")
 
 
 class ResumeTrigger(Word):

@@ -33,4 +33,6 @@ class WriteTagsArgs(Command[TagsSet]):
         """Reject the tags that the engine sets."""
         for key in self.tags:
             if key.startswith(ENGINE_TAG_PREFIX) or key in TRACE_TAGS.values():
-                raise InvalidInput(field="tags", value=key, rule="not a tag that FlowFabric sets itself")
+                raise InvalidInput(
+                    field="tags", value=key, rule="not a tag that FlowFabric sets itself", rule_is="condition"
+                )

@@ -31,5 +31,7 @@ def require_fitting_input(declarations: Sequence[HandlerDeclaration], args: Crea
             return
         problems.append(problem)
     raise errors.InvalidInput(
-        field="input", rule=f"handler {args.execution_kind!r} cannot take it: {problems[0]}"
+        field="input",
+        rule=f"handler {args.execution_kind!r} cannot take it: {problems[0]}",
+        rule_is="problem",
     )

@@ -39,7 +39,7 @@ def patch_document(document: bytes, patch: bytes) -> bytes:
     merged = _encode(merge(_parse_document(document), _parse_patch(patch)))
     if len(merged) > DOCUMENT_BYTES_MAX:
         rule = f"the summary document may have at most {DOCUMENT_BYTES_MAX} bytes"
-        raise errors.RetentionLimitExceeded(field="payload", value=len(merged), rule=rule)
+        raise errors.RetentionLimitExceeded(field="payload", value=len(merged), rule=rule, rule_is="problem")
     return merged
 
 
@@ -82,9 +82,13 @@ def _parse_patch(payload: bytes) -> dict[str, Any]:
     except RecursionError:
         raise _too_deep() from None
     except (msgspec.DecodeError, ValueError) as error:
-        raise errors.InvalidInput(field="payload", rule="a merge patch must be JSON") from error
+        raise errors.InvalidInput(
+            field="payload", rule="a merge patch must be JSON", rule_is="problem"
+        ) from error
     if not isinstance(patch, dict):
-        raise errors.InvalidInput(field="payload", rule="a merge patch must be a JSON object")
+        raise errors.InvalidInput(
+            field="payload", rule="a merge patch must be a JSON object", rule_is="problem"
+        )
     return patch
 
 
@@ -92,9 +96,13 @@ def _parse_document(document: bytes) -> dict[str, Any]:
     try:
         parsed = parse_exact(document)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise errors.Corruption(field="summary", rule="the stored summary is not JSON") from error
+        raise errors.Corruption(
+            field="summary", rule="the stored summary is not JSON", rule_is="problem"
+        ) from error
     if not isinstance(parsed, dict):
-        raise errors.Corruption(field="summary", rule="the stored summary is not a JSON object")
+        raise errors.Corruption(
+            field="summary", rule="the stored summary is not a JSON object", rule_is="problem"
+        )
     return parsed
 
 

@@ -139,7 +139,9 @@ class Codecs:
             if not all(callable(getattr(one, method, None)) for method in ("encode", "decode")):
                 raise refusal("codec", type(one).__name__, "an object with a name, encode() and decode()")
             if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (*_RESERVED, *self._codecs):
-                raise refusal("codec", name, "named by a short lower-case word of its own")
+                raise refusal(
+                    "codec", name, "named by a short lower-case word of its own", rule_is="condition"
+                )
             self._codecs[name] = one
         if len(codecs) > CODECS_MAX:
             raise refusal("codec", len(codecs), f"at most {CODECS_MAX} codecs")

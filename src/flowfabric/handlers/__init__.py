@@ -156,7 +156,7 @@ class Handler(Generic[P, R]):
         self.overlap = None if is_queued(overlap) else with_size_at_most(overlap, self.parameters.max_items)
         if self.overlap is not None and lock is None:
             rule = "given together with lock=, which says which runs overlap"
-            raise refusal("overlap", str(self.overlap.action), rule)
+            raise refusal("overlap", str(self.overlap.action), rule, rule_is="condition")
         self.require_fit_for(self.overlap)
         self.result_type = type_of(function, "return")
         if typing.get_origin(self.result_type) in (Awaitable, Coroutine):
@@ -223,7 +223,12 @@ class Handler(Generic[P, R]):
             if self.parameters.single is not None:
                 decode_value(b"[]", "json", self.parameters.type_of(self.parameters.single))
                 return
-        raise refusal("overlap", "Batch", f"used with a handler that takes one list, unlike {self.kind!r}")
+        raise refusal(
+            "overlap",
+            "Batch",
+            f"used with a handler that takes one list, unlike {self.kind!r}",
+            rule_is="condition",
+        )
 
     def lock_of(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> str | None:
         """Return the name of the lock for an encoded input, or None if it needs no lock.
@@ -342,7 +347,7 @@ def encode_by_name(kind: str | None, value: Any) -> tuple[bytes, str]:
 
 
 def _misfit(kind: str, error: Undecodable) -> InvalidInput:
-    return InvalidInput(field="input", rule=f"handler {kind!r} cannot take it: {error}")
+    return InvalidInput(field="input", rule=f"handler {kind!r} cannot take it: {error}", rule_is="problem")
 
 
 def require_handler(handler: Any) -> None:
@@ -380,7 +385,12 @@ def retry_conditions(retry_on: Iterable[str | type[Exception]] | None) -> tuple[
         ):
             raise refusal("retry_on", condition, rule)
         if inspect.isclass(condition) and issubclass(condition, Fatal):
-            raise refusal("retry_on", condition, "not Fatal or a subclass of it, which are never retried")
+            raise refusal(
+                "retry_on",
+                condition,
+                "not Fatal or a subclass of it, which are never retried",
+                rule_is="condition",
+            )
     return conditions
 
 

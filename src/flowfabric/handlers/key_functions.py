@@ -109,6 +109,7 @@ class KeyFunction:
                     field="input",
                     rule=f"the {self._option} function gets the argument {name!r}, whose default factory may "
                     "give the handler another value; pass that argument",
+                    rule_is="problem",
                 )
         if not self.takes_first:
             args, kwargs = self._arguments(values)

@@ -61,7 +61,7 @@ def overlap_policy(option: object) -> OverlapPolicy | None:
     if isinstance(option, Debounce):
         wait_ms, at_most_ms = _span_ms(option.wait, "wait"), milliseconds(option.at_most, "at_most")
         if at_most_ms is not None and at_most_ms < wait_ms:
-            raise refusal("at_most", option.at_most, "at least as long as the wait")
+            raise refusal("at_most", option.at_most, "at least as long as the wait", rule_is="condition")
         return OverlapPolicy(action=OverlapAction.DEBOUNCE, wait_ms=wait_ms, at_most_ms=at_most_ms)
     if isinstance(option, Batch):
         if type(option.size) is not int or not 1 <= option.size <= BATCH_SIZE_MAX:

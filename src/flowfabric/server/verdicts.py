@@ -56,7 +56,7 @@ async def send_answer(
         with suppress(errors.FlowFabricError):
             reason = await _refusal(request, answer.execution_id, outcome.signal_id, position)
         if reason is not None:
-            raise errors.InvalidInput(field="payload", rule=reason)
+            raise errors.InvalidInput(field="payload", rule=reason, rule_is="problem")
     return outcome
 
 

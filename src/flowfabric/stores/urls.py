@@ -398,7 +398,9 @@ def _server_url(url: str) -> SplitResult:
         if not has_password_and_host:
             return parts
     rule = "the characters / ? # [ ] and @ of a user, password or option must be percent-encoded, as in %2F"
-    raise InvalidInput(field="url", value=repr(f"{url.partition('://')[0]}://…"), rule=rule)
+    raise InvalidInput(
+        field="url", value=repr(f"{url.partition('://')[0]}://…"), rule=rule, rule_is="problem"
+    )
 
 
 def _options(
@@ -450,4 +452,6 @@ def _on_or_off(url: str, options: dict[str, str], name: str, default: str) -> bo
 def _invalid_url(url: str, rule: str) -> InvalidInput:
     parts = split_url(url)
     host = parts.netloc.rpartition("@")[2]
-    return InvalidInput(field="url", value=repr(f"{parts.scheme}://{host}{parts.path}"), rule=rule)
+    return InvalidInput(
+        field="url", value=repr(f"{parts.scheme}://{host}{parts.path}"), rule=rule, rule_is="problem"
+    )

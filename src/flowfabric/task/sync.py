@@ -17,7 +17,7 @@ from flowfabric.task.base import Claimed
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.groups import in_order, is_handler, map_items
 from flowfabric.task.calls.reservations import ReserveBlock
-from flowfabric.task.calls.steps import run_step
+from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.reservation import SyncReservation
@@ -73,7 +73,7 @@ class SyncTask(Claimed):
 
         A sync function runs in the handler's thread.
         """
-        runtime, call = self._runtime, functools.partial(function, *args, **kwargs)
+        runtime, call = self._runtime, call_of("step", name, function, args, kwargs)
         return runtime.call_from_thread(
             lambda thread: run_step(
                 runtime,

@@ -46,7 +46,7 @@ from flowfabric.task.calls import (
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
-from flowfabric.task.calls.steps import run_step
+from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.calls.waitpoints import create_waitpoint
 from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
@@ -108,7 +108,7 @@ class Task(Claimed):
             Exception: any exception that the function raises. If the handler catches it and continues,
                 re-runs raise it again without calling the function.
         """
-        call = functools.partial(function, *args, **kwargs)
+        call = call_of("step", name, function, args, kwargs)
         return self._step(
             self._runtime.journal.next_key(name, fingerprint=fingerprint_of_step, arguments=call), call
         )
@@ -165,7 +165,7 @@ class Task(Claimed):
             InvalidInput: this method was called inside a step.
         """
         await rollback.on_rollback(
-            self._runtime, name, functools.partial(function, *args, **kwargs), self._options
+            self._runtime, name, call_of("on_rollback", name, function, args, kwargs), self._options
         )
 
     @overload

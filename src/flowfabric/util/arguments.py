@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from flowfabric.errors import InvalidInput
+from flowfabric.errors import InvalidInput, RuleForm
 from flowfabric.util.spelling import similar_names
 
 SHOWN_CHARS = 64
@@ -121,8 +121,13 @@ def amounts(values: Mapping[str, int] | None, name: str) -> dict[str, int]:
     return dict(values)
 
 
-def require_known(options: Collection[str], known: Collection[str]) -> None:
+def require_known(options: Collection[str], known: Collection[str], remedy: str = "") -> None:
     """Reject unknown options, which would otherwise be ignored silently.
+
+    Args:
+        options: the names that were given.
+        known: the valid names.
+        remedy: a sentence to add to the message, if the name may not have been meant as an option.
 
     Raises:
         TypeError: an option is unknown. The message suggests the closest valid name.
@@ -130,13 +135,13 @@ def require_known(options: Collection[str], known: Collection[str]) -> None:
     for name in options:
         if name not in known:
             near = similar_names(name, known, 0.5)
-            advice = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(sorted(known))}"
-            raise TypeError(f"there is no option {name!r}; {advice}")
+            advice = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(sorted(known))}."
+            raise TypeError(f"there is no option {name!r}; {advice}{remedy and ' ' + remedy}")
 
 
-def refusal(name: str, value: Any, rule: str) -> InvalidInput:
+def refusal(name: str, value: Any, rule: str, *, rule_is: RuleForm = "expectation") -> InvalidInput:
     """Build the ``InvalidInput`` error for an argument that breaks a rule."""
     shown = repr(value)
     if len(shown) > SHOWN_CHARS:
         shown = shown[:SHOWN_CHARS] + "…"
-    return InvalidInput(field=name, value=shown, rule=rule)
+    return InvalidInput(field=name, value=shown, rule=rule, rule_is=rule_is)

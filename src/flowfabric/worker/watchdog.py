@@ -21,6 +21,7 @@ import traceback
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from flowfabric.task.calls.steps import step_on_stack
 from flowfabric.worker.heartbeat import renew
 
 if TYPE_CHECKING:
@@ -118,11 +119,13 @@ class Watchdog:
 
 
 def _describe_blocker(loop: asyncio.AbstractEventLoop, thread_id: int, heartbeat: Heartbeat) -> str:
-    """Return a description and stack trace of the handler or task that is blocking a thread's event loop."""
+    """Describe the step, handler or task that is blocking a thread's event loop, with its stack trace."""
     task: asyncio.Task[Any] | None = asyncio.current_task(loop)
     frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - the only way to inspect another thread's stack
     lines = traceback.extract_stack(frame)[-FRAMES_SHOWN:]
     location = " > ".join(f"{line.name} ({line.filename}:{line.lineno})" for line in lines)
+    if step := step_on_stack(frame):
+        return f"{step}, at {location},"
     for lease in heartbeat.held():
         if lease.task is task and task is not None:
             return f"the handler {lease.claim.execution_kind!r} of {lease.claim.execution_id}, at {location},"

@@ -609,4 +609,4 @@ def _validated(options: WorkerOptions) -> WorkerOptions:
     try:
         return msgspec.convert(msgspec.structs.asdict(options), WorkerOptions)
     except msgspec.ValidationError as error:
-        raise errors.InvalidInput(field="worker options", rule=str(error)) from error
+        raise errors.InvalidInput(field="worker options", rule=str(error), rule_is="problem") from error

@@ -202,8 +202,8 @@ async def test_a_step_that_can_never_be_recorded_has_no_effect(ff, sim) -> None:
 
     cases = {
         "connect": (connect, "the result of step 'connect' cannot be Printer"),
-        "x" * 257: (note, "name: 1 to 256 characters"),
-        "line\nbreak": (note, "name: no control characters"),
+        "x" * 257: (note, "name is not valid: expected 1 to 256 characters"),
+        "line\nbreak": (note, "name is not valid: expected no control characters"),
     }
 
     @ff.handler

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Awaitable
@@ -29,6 +30,10 @@ W = TypeVar("W")
 
 NOT_STARTED: Final = "FlowFabric is not started: use `with ff:` or call `ff.start()` first"
 INSIDE: Final = "a blocking call would deadlock here; in an async function use flowfabric.FlowFabric"
+GEVENT: Final = (
+    "flowfabric.sync needs a real thread for its event loop, but gevent has patched the threading module. "
+    "Use a server with threads, such as Gunicorn's gthread workers, or call the HTTP API directly."
+)
 
 
 class Portal:
@@ -149,7 +154,8 @@ class Portal:
     def require_outside(self) -> None:
         """Raise ``RuntimeError`` if called from the loop's own thread."""
         if self._owner is not None and self._owner.loop is running_loop():
-            raise RuntimeError(INSIDE)
+            monkey = sys.modules.get("gevent.monkey")
+            raise RuntimeError(GEVENT if monkey and monkey.is_module_patched("threading") else INSIDE)
 
     def tell(self, callback: Callable[[], object]) -> None:
         """Schedule a callback in the loop without waiting for it. Do nothing if the loop has stopped."""

@@ -245,7 +245,9 @@ def _declared(
 ) -> CreateExecutionArgs:
     """Check a child's submission, and apply its handler's declaration to it."""
     if creation.namespace != parent.namespace:
-        raise errors.InvalidInput(field="namespace", value=creation.namespace, rule="that of the parent")
+        raise errors.InvalidInput(
+            field="namespace", value=creation.namespace, rule="that of the parent", rule_is="condition"
+        )
     creation = with_declaration(work, creation)
     if creation.lock is not None and not detach:
         refuse_lock_of_ancestor(work, parent, creation.lock)

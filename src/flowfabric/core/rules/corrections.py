@@ -88,7 +88,9 @@ def corrected_submission(
     if declarations:
         require_fitting_input(declarations, submission)
     if args.quota_key and execution.quota_id is None:
-        raise errors.InvalidInput(field="quota_key", value=args.quota_key, rule="only for a run with a quota")
+        raise errors.InvalidInput(
+            field="quota_key", value=args.quota_key, rule="only for a run with a quota", rule_is="condition"
+        )
     if args.quota_key is not None:
         submission = replace(submission, quota_key=args.quota_key or None)
 

@@ -63,7 +63,10 @@ def seed_secret(work: Work, args: SeedWaitpointHmacSecretArgs) -> SeedOutcome:
     same = _has_secret(ring, args.kid, secret)
     if same is None:
         raise errors.InvalidInput(
-            field="kid", value=repr(args.kid), rule="another key is installed; rotate to a new one"
+            field="kid",
+            value=repr(args.kid),
+            rule="another key is installed; rotate to a new one",
+            rule_is="problem",
         )
     return SecretAlreadySeeded(kid=args.kid, same_secret=same)
 

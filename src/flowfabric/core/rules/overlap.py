@@ -163,7 +163,7 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     submission, policy = args.submission, args.submission.overlap
     work.require_namespace(submission.namespace)
     if policy is None or submission.lock is None:
-        raise errors.InvalidInput(field="overlap", rule="given together with a lock")
+        raise errors.InvalidInput(field="overlap", rule="given together with a lock", rule_is="condition")
     if (earlier := _earlier_id(work, submission)) is not None:
         older = _older_than(work, args, earlier) if policy.action is OverlapAction.CANCEL else ()
         return Overlapped(result=ExecutionDuplicate(execution_id=earlier), to_cancel=older)

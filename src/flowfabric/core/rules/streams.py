@@ -194,7 +194,10 @@ def _live_window(work: Work, stream: StreamMeta, mode: BestEffortMode) -> Window
     """Return the retention window for live frames, sized from their measured rate and their TTL."""
     if mode.maxlen_floor > mode.maxlen_ceiling:
         raise errors.InvalidInput(
-            field="mode.maxlen_floor", value=mode.maxlen_floor, rule="at most mode.maxlen_ceiling"
+            field="mode.maxlen_floor",
+            value=mode.maxlen_floor,
+            rule="at most mode.maxlen_ceiling",
+            rule_is="condition",
         )
     if stream.live_expires_at is not None and stream.live_expires_at <= work.now:
         _expire_live(work, stream)

@@ -143,7 +143,7 @@ def create_execution(
     if may_overlap and args.overlaps:
         if args.lock is None:
             rule = "given together with a lock, which says which runs overlap"
-            raise errors.InvalidInput(field="overlap", rule=rule)
+            raise errors.InvalidInput(field="overlap", rule=rule, rule_is="condition")
         raise NeedsOverlap(args)
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)

@@ -75,4 +75,4 @@ def parse_event_cursor(cursor: str, backend: BackendTag) -> int:
 
 
 def _bad_cursor(cursor: str, rule: str) -> InvalidEventCursor:
-    return InvalidEventCursor(field="cursor", value=repr(cursor[:64]), rule=rule)
+    return InvalidEventCursor(field="cursor", value=repr(cursor[:64]), rule=rule, rule_is="problem")

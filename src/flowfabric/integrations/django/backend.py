@@ -77,7 +77,7 @@ a re-run, because that would repeat the calls too.
 
 
 class FlowFabricBackend(BaseTaskBackend):
-    """A task backend that runs Django tasks as executions. ``docs/reference/django.md`` lists its ``OPTIONS``.
+    """A task backend that runs Django tasks. ``docs/reference/django.md`` lists its ``OPTIONS``.
 
     Attributes:
         ff: the ``flowfabric.sync.FlowFabric`` on which the tasks are registered as handlers.

@@ -41,7 +41,7 @@ class InvalidForm(Exception):
         """Raise the ``InvalidInput`` that the sender gets, with this exception as its cause."""
         paths = {name: name if name == WHOLE else f"$.{name}" for name in self.problems}
         rule = "; ".join(f"{paths[name]}: {problem}" for name, problem in self.problems.items())
-        raise InvalidInput(field="payload", rule=rule) from self
+        raise InvalidInput(field="payload", rule=rule, rule_is="problem") from self
 
 
 class Member(NamedTuple):

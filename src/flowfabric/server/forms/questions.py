@@ -53,7 +53,7 @@ def question_payload(question: QuestionInfo, submitted: Mapping[str, str], *, ap
     if question.arguments and question.editable and approved:
         if is_outdated(question, submitted):
             rule = "the arguments have been edited since this form was opened; reload it to see them"
-            raise InvalidInput(field="payload", rule=rule)
+            raise InvalidInput(field="payload", rule=rule, rule_is="problem")
         forms["arguments"] = _arguments_form(question)
     texts: dict[str, str] = {}
     problems: dict[str, str] = {}

@@ -172,7 +172,7 @@ async def submit_graph(request: ApiRequest) -> Response:
     except errors.FlowFabricError:
         raise
     except (ValueError, TypeError) as error:
-        raise errors.InvalidInput(field="body", rule=str(error)[:1_000]) from error
+        raise errors.InvalidInput(field="body", rule=str(error)[:1_000], rule_is="problem") from error
     if request.query_number("validate", 0, 1):
         check(command)
         await _require_fitting_inputs(request, command.executions)

@@ -126,7 +126,9 @@ def view(path: str, kind: type[Command[Any]], summary: str, **defaults: Any) -> 
         query = request.http.query_params
         for field in query_fields:
             if field.required and field.name not in query and field.name not in defaults:
-                raise errors.InvalidInput(field=field.name, rule="this query parameter is required")
+                raise errors.InvalidInput(
+                    field=field.name, rule="this query parameter is required", rule_is="problem"
+                )
         texts = {
             name: request.path_id(name) if name.endswith("_id") else request.path(name) for name in in_path
         }
@@ -215,7 +217,7 @@ def _parse_parameter(name: str, value: str, hint: Any) -> Any:
     try:
         return msgspec.convert(value.split(",") if _is_list(hint) else value, value_type, strict=False)
     except msgspec.ValidationError as error:
-        raise errors.InvalidInput(field=name, value=value[:64], rule=str(error)) from error
+        raise errors.InvalidInput(field=name, value=value[:64], rule=str(error), rule_is="problem") from error
 
 
 def _without_none(hint: Any) -> Any:

@@ -72,7 +72,7 @@ async def answer(request: PageRequest) -> Response:
         summary, payload = _read_answer(request, question, form.values or {})
         if "check" in request.form:
             if rule := question.payload_schema and payload_misfit(question.payload_schema, payload, "json"):
-                raise errors.InvalidInput(field="payload", rule=rule)  # noqa: TRY301 - it is shown like the others
+                raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")  # noqa: TRY301 - it is shown like the others
             return Response(status_code=204)
         message = await _send(request, question, summary, payload)
     except errors.InvalidInput as error:

@@ -59,7 +59,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             return link_of(url, os.environ)
         except ValueError as error:
             field = "url" if url == self.url else "direct_url"
-            raise errors.InvalidInput(field=field, value=self.label, rule=str(error)) from None
+            raise errors.InvalidInput(
+                field=field, value=self.label, rule=str(error), rule_is="problem"
+            ) from None
 
     def links(self) -> list[Link]:
         """Return the connection parameters of ``url``, and of ``direct_url`` if it differs."""

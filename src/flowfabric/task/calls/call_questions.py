@@ -61,7 +61,9 @@ class CallQuestion:
         try:
             self.decode(self.data, False)  # noqa: FBT003
         except Undecodable as error:
-            raise InvalidInput(field="arguments", rule=f"{name} cannot take them: {error}") from None
+            raise InvalidInput(
+                field="arguments", rule=f"{name} cannot take them: {error}", rule_is="problem"
+            ) from None
 
     def effective(self) -> bytes:
         """Return the arguments as the function would get them: with nested defaults, and no unknown keys."""
@@ -121,7 +123,9 @@ def question_about(
     try:
         data = parameters.encode_by_name(parameters.bind((), arguments))
     except (Undecodable, Unencodable) as error:
-        raise InvalidInput(field="arguments", rule=f"{name} cannot take them: {error}") from None
+        raise InvalidInput(
+            field="arguments", rule=f"{name} cannot take them: {error}", rule_is="problem"
+        ) from None
     if len(data) > ARGUMENTS_CHARS_MAX:
         raise InvalidInput(field="arguments", value=len(data), rule=f"at most {ARGUMENTS_CHARS_MAX} bytes")
     schemas = {one: parameters.schema_of(one) for one in parameters.named}

@@ -42,7 +42,12 @@ async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
     require(tags, Tags, "tags", f'at most {TAGS_MAX} labels with str values, such as {{"invoice": "17"}}')
     for key in tags.keys() & runtime.submissions.carried.variables.keys():
         if tags[key] != runtime.tags.get(key):
-            raise refusal("tags", key, "not a tag that the app carries, which must be the same in every run")
+            raise refusal(
+                "tags",
+                key,
+                "not a tag that the app carries, which must be the same in every run",
+                rule_is="condition",
+            )
 
     async def write(fields: dict[str, Any]) -> None:
         async with runtime.notes.writing:

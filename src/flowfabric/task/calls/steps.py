@@ -45,6 +45,8 @@ from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     from flowfabric.task.runtime import Runtime
 
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -52,6 +54,29 @@ Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 NEVER_RETRIED: Final = (Fatal, errors.BudgetExceeded, errors.JournalMismatch, Undecodable, Unencodable)
+
+
+def call_of(
+    method: str, name: Any, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> functools.partial[Any]:
+    """Return the call that ``task.step`` or ``task.on_rollback`` is asked to make.
+
+    Raises:
+        TypeError: the name is missing, or the function has been called instead of passed.
+    """
+    if callable(function) and not callable(name):
+        return functools.partial(function, *args, **kwargs)
+    if callable(name):
+        own = getattr(name, "__name__", "function")
+        raise TypeError(
+            f'task.{method} takes a name before the function: task.{method}("{own}", {own}, ...).'
+        )
+    if inspect.iscoroutine(function):
+        function.close()  # or Python would also warn that it was never awaited
+    raise TypeError(
+        f"task.{method} needs a function, but got a value of type {type(function).__name__}. "
+        f"Pass it with its arguments, without calling it: task.{method}({name!r}, function, argument)."
+    )
 
 
 async def run_step(
@@ -217,6 +242,12 @@ class Tries:
                     await cleanup()
             return value
 
+    def describe(self) -> str:
+        """Return the names of the step and of its handler, and the id of its run."""
+        journal, name = self._journal, self._journal_key[0]
+        own, claim = shown_parts(journal.full_names.get(name, name))[1], journal.claim
+        return f"the step {own!r} of the handler {claim.execution_kind!r} of {claim.execution_id}"
+
     async def _try_in_span(self, function: functools.partial[Any], gate: Gate) -> Any:
         journal, (name, ordinal) = self._journal, self._journal_key
         assert journal.tracing is not None
@@ -342,3 +373,13 @@ async def call_in_process(
     if answer.error is not None:
         raise answer.error
     return answer.value
+
+
+def step_on_stack(frame: FrameType | None) -> str | None:
+    """Describe the innermost step that a thread's stack is running, if there is one."""
+    while frame is not None:
+        if frame.f_code is Tries._try_once.__code__:  # noqa: SLF001 - a class of this module
+            step: Tries = frame.f_locals["self"]
+            return step.describe()
+        frame = frame.f_back
+    return None

@@ -279,7 +279,9 @@ class Simulation:
         """
         if app.namespace != self._app.namespace:
             rule = f"that of the simulated app, {self._app.namespace!r}"
-            raise errors.InvalidInput(field="namespace", value=repr(app.namespace), rule=rule)
+            raise errors.InvalidInput(
+                field="namespace", value=repr(app.namespace), rule=rule, rule_is="condition"
+            )
         with self._manual_time():
             await self._settle()
             async with self._changing:

@@ -120,7 +120,9 @@ def issue_grant_and_claim(work: Work, args: IssueGrantAndClaimArgs) -> IssueGran
         ExecutionNotInEligibleSet, CapabilityMismatch (the journal's format): checked in this order.
     """
     if args.lease_id is None or args.attempt_id is None:
-        raise errors.InvalidInput(field="lease_id", value="None", rule="minted with the attempt id")
+        raise errors.InvalidInput(
+            field="lease_id", value="None", rule="minted with the attempt id", rule_is="condition"
+        )
     execution = work.execution(args.execution_id)
     lease = execution.lease
     if lease is not None and lease.state is LeaseState.HELD:

@@ -295,7 +295,10 @@ def add_edges(work: Work, args: AddEdgesArgs) -> AddEdgesResult:
         if is_short(group):
             limit = f"at most {group.total}, the incoming edges of {member}"
             raise errors.InvalidInput(
-                field="policy.k", value=str(required_successes(group.policy, group.total)), rule=limit
+                field="policy.k",
+                value=str(required_successes(group.policy, group.total)),
+                rule=limit,
+                rule_is="condition",
             )
         if member in downstreams and (group.satisfied or group.failed or group.skipped):
             evaluate_join(work, member)

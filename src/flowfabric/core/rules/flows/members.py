@@ -148,7 +148,10 @@ def require_partition(flow_id: str, execution_id: str) -> None:
     partition = partition_of(flow_identity(flow_id))
     if partition_of(execution_id) != partition:
         raise errors.InvalidInput(
-            field="execution_id", value=execution_id, rule=f"PartitionMismatch: must begin {{fp:{partition}}}"
+            field="execution_id",
+            value=execution_id,
+            rule=f"PartitionMismatch: must begin {{fp:{partition}}}",
+            rule_is="problem",
         )
 
 
@@ -156,7 +159,10 @@ def add_member(work: Work, flow: Flow, execution: Execution, name: str = "") -> 
     """Append an execution to an open flow's members. Both records must be editable copies."""
     if execution.namespace != flow.namespace:
         raise errors.InvalidInput(
-            field="execution_id", value=execution.execution_id, rule=f"in namespace {flow.namespace!r}"
+            field="execution_id",
+            value=execution.execution_id,
+            rule=f"in namespace {flow.namespace!r}",
+            rule_is="condition",
         )
     if flow.node_count >= FLOW_NODES_MAX:
         raise errors.FlowTooLarge(flow_id=flow.flow_id, members_max=FLOW_NODES_MAX)

@@ -134,7 +134,9 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
     new = tuple(islice((at for at in candidates if at not in queued), room + 1))
     if len(new) > room:
         raise errors.InvalidInput(
-            field="end", rule=f"at most {QUEUE_MAX} times may wait; backfill a shorter span"
+            field="end",
+            rule=f"at most {QUEUE_MAX} times may wait; backfill a shorter span",
+            rule_is="problem",
         )
     if new:
         schedule = work.edit(schedule)

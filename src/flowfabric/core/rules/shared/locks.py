@@ -186,7 +186,9 @@ def write_state(work: Work, execution: Execution, data: bytes | None, encoding: 
         InvalidInput: the execution has no lock.
     """
     if execution.lock is None:
-        raise errors.InvalidInput(field="writes_state", rule="only for an execution that has a lock")
+        raise errors.InvalidInput(
+            field="writes_state", rule="only for an execution that has a lock", rule_is="condition"
+        )
     release = work.read(LockRelease, execution.ticket)
     assert release is not None
     revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]

@@ -39,4 +39,4 @@ def require_unreserved(work: Work, namespace: str | None, name: str, field: str,
     """
     if name in ("", new_id) and new_id[_VERSION_DIGIT] == "5" and (namespace or work.envelope.namespace):
         rule = "not a version 5 uuid, which is reserved for names; give a name, or use a random uuid"
-        raise errors.InvalidInput(field=field, value=new_id, rule=rule)
+        raise errors.InvalidInput(field=field, value=new_id, rule=rule, rule_is="condition")

@@ -165,7 +165,9 @@ def is_approving(payload: bytes | None) -> bool:
     try:
         return msgspec.json.decode(payload or b"", type=_Verdict).approved
     except (msgspec.DecodeError, ValueError, RecursionError):
-        raise errors.InvalidInput(field="payload", rule="$.approved: expected true or false") from None
+        raise errors.InvalidInput(
+            field="payload", rule="$.approved: expected true or false", rule_is="problem"
+        ) from None
 
 
 def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
@@ -188,15 +190,17 @@ def _with_arguments(question: Question, payload: bytes) -> Question:
         given = None if arguments is None else exact_text(arguments)
         is_same = given is not None and is_same_json(given, question.arguments)
     except (ValueError, RecursionError):
-        raise errors.InvalidInput(field="payload", rule="$.arguments: expected an object") from None
+        raise errors.InvalidInput(
+            field="payload", rule="$.arguments: expected an object", rule_is="problem"
+        ) from None
     if given is None and question.edited:
         rule = "$.arguments: required, because the arguments have been edited; read the current ones first"
-        raise errors.InvalidInput(field="payload", rule=rule)
+        raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
     if given is None or is_same:
         return question
     if not question.editable:
         rule = "$.arguments: these arguments cannot be edited; approve them as they are, or refuse"
-        raise errors.InvalidInput(field="payload", rule=rule)
+        raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
     return replace(question, edited=given, votes=())
 
 

@@ -269,7 +269,7 @@ def _require_declared(
     if schemas.get(name) and not (recipient and recipient.payload_schema):
         problem = payload_misfit(schemas[name], incoming.payload, incoming.payload_encoding)
         if problem is not None:
-            raise errors.InvalidInput(field="payload", rule=problem)
+            raise errors.InvalidInput(field="payload", rule=problem, rule_is="problem")
 
 
 def _awaited_names(waitpoint: Waitpoint) -> tuple[str, ...]:

@@ -31,7 +31,7 @@ def require_valid_payload(
     """
     problem = _schema_error(waitpoint, name, payload, encoding)
     if problem is not None:
-        raise errors.InvalidInput(field="payload", rule=problem)
+        raise errors.InvalidInput(field="payload", rule=problem, rule_is="problem")
 
 
 def _schema_error(waitpoint: Waitpoint, name: str, payload: bytes | None, encoding: str | None) -> str | None:

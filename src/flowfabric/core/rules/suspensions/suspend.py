@@ -389,7 +389,7 @@ def require_matching_keys(condition: ResumeCondition, waitpoints: list[Waitpoint
     for key in referenced:
         if key not in keys:
             rule_broken = f"referenced_waitpoint_key_missing_binding: {key}"
-            raise errors.InvalidInput(field="waitpoints", rule=rule_broken)
+            raise errors.InvalidInput(field="waitpoints", rule=rule_broken, rule_is="problem")
 
 
 # Suspending or continuing

@@ -148,7 +148,10 @@ def find_question(work: Work, execution: Execution, name: str, person: str) -> W
     if len(matches) > 1:
         ids = ", ".join(waitpoint.waitpoint_id for waitpoint, _ in matches)
         raise errors.InvalidInput(
-            field="name", value=repr(name), rule=f"several open questions have it; give one id of: {ids}"
+            field="name",
+            value=repr(name),
+            rule=f"several open questions have it; give one id of: {ids}",
+            rule_is="problem",
         )
     return matches[0][0] if matches else None
 
