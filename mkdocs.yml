@@ -39,11 +39,13 @@ nav:
   - Getting started:
       - Overview: index.md
       - tutorial.md
-      - repository/examples/README.md
+      - how-it-works.md
       - coming-from.md
   - Writing handlers:
       - handlers.md
+      - values.md
       - retries.md
+      - rollback.md
       - following.md
       - dependencies.md
       - processes.md
@@ -52,20 +54,23 @@ nav:
   - Coordinating work:
       - branches.md
       - children.md
-      - locks.md
-      - codecs.md
-      - recipes.md
       - flows.md
+      - locks.md
       - signals.md
       - approvals.md
       - schedules.md
+      - codecs.md
+      - recipes.md
   - Limits and cost:
       - limits.md
       - quotas.md
       - lanes.md
       - overrides.md
   - Integrations:
-      - Frameworks: integrations.md
+      - django.md
+      - fastapi.md
+      - model-sdks.md
+      - pydantic-ai.md
       - transactions.md
       - database-steps.md
       - declarations.md
@@ -73,7 +78,8 @@ nav:
       - other-languages.md
   - Operating:
       - stores.md
-      - operations.md
+      - deployment.md
+      - monitoring.md
       - page.md
       - inspecting.md
       - failures.md
@@ -81,8 +87,56 @@ nav:
       - troubleshooting.md
       - backup.md
       - security.md
+      - upgrading.md
       - repository/SECURITY.md
+  - Examples:
+      - repository/examples/README.md
+      - repository/examples/django_shop/README.md
+      - repository/examples/chat/README.md
+      - repository/examples/large_files/README.md
+      - repository/examples/deployment/README.md
   - Reference:
+      - By subject:
+          - reference/handlers.md
+          - reference/values.md
+          - reference/retries.md
+          - reference/following.md
+          - reference/dependencies.md
+          - reference/processes.md
+          - reference/testing.md
+          - reference/versions.md
+          - reference/branches.md
+          - reference/children.md
+          - reference/flows.md
+          - reference/locks.md
+          - reference/signals.md
+          - reference/approvals.md
+          - reference/schedules.md
+          - reference/codecs.md
+          - reference/limits.md
+          - reference/quotas.md
+          - reference/lanes.md
+          - reference/overrides.md
+          - reference/django.md
+          - reference/fastapi.md
+          - reference/model-sdks.md
+          - reference/pydantic-ai.md
+          - reference/transactions.md
+          - reference/database-steps.md
+          - reference/declarations.md
+          - reference/server.md
+          - reference/other-languages.md
+          - reference/stores.md
+          - reference/deployment.md
+          - reference/monitoring.md
+          - reference/page.md
+          - reference/inspecting.md
+          - reference/failures.md
+          - reference/deleting.md
+          - reference/backup.md
+          - reference/security.md
+          - reference/upgrading.md
+          - reference/coming-from.md
       - reference/modules.md
       - reference/api.md
       - reference/low-level-api.md
