@@ -208,7 +208,7 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d",
-        summary="how long to keep finished executions and flows, and the event log, such as `7d`, or `off`",
+        summary="how long to keep finished runs and flows, and the event log, such as `7d`, or `off`",
     ),
     Setting(
         name="failed_retention",
@@ -216,7 +216,7 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
-        summary="how long to keep failed and expired executions and flows, such as `90d`, or `off`",
+        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`",
     ),
     Setting(
         name="waitpoint_hmac_secret",
@@ -479,7 +479,7 @@ WORKER: Final = (
         variable="FF_MAX_RUNS",
         read=whole_number,
         default_shown="no limit",
-        summary="number of executions to claim before the worker drains and exits with 75",
+        summary="number of runs to claim before the worker drains and exits with 75",
         has_flag=True,
     ),
     Setting(

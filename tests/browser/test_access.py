@@ -25,7 +25,7 @@ async def test_dialogs_and_live_updates_stay_below_the_prefix(open_page, shop, s
     shop.words.put_nowait("lamp")
     await expect(page.locator("#output")).to_have_text("lamp")
     await link(page, "Cancel…").click()
-    await confirm(page, "Cancel the execution")
+    await confirm(page, "Cancel the run")
     await expect(page.locator("#flash")).to_contain_text("is cancelled")
     assert {url.startswith(f"{site.address}/flows/ui/") for url in asked} == {True}
 

@@ -20,7 +20,7 @@ async def test_a_reason_leads_to_its_executions_and_is_gone_after_a_replay(open_
     page = await open_page("/", **options)
     await expect(page.locator("h1")).to_have_text("4 failed, for 2 reasons")
     await link(page, "did not accept invoice …").click()
-    await expect(page.locator("h1")).to_have_text("3 executions failed")
+    await expect(page.locator("h1")).to_have_text("3 runs failed")
     await link(page, "send_invoice").first.click()
     await expect(page.locator(".note.bad")).to_contain_text("in step send")
     await expect(page.locator("#input")).to_contain_text('"customer"')
@@ -29,7 +29,7 @@ async def test_a_reason_leads_to_its_executions_and_is_gone_after_a_replay(open_
     shop.is_broken = False
     await link(page, "Replay all").click()
     await confirm(page, "Replay 3")
-    await expect(page.locator("#flash")).to_contain_text("3 executions replayed")
+    await expect(page.locator("#flash")).to_contain_text("3 runs replayed")
     assert [await run.result() for run in runs] == ["sent"] * 3
     assert (shop.rendered, await other.state()) == (4, "failed")
     await link(page, "Overview").click()

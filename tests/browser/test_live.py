@@ -98,7 +98,7 @@ async def test_a_lost_connection_is_shown_and_comes_back(open_page, shop, consol
 async def test_a_page_is_one_request_and_one_stream_and_then_silent(open_page, shop):
     await shop.invoices(1, 2)
     page = await open_page("/ui/flows")
-    await link(page, "Executions").click()
+    await link(page, "Runs").click()
     await page.wait_for_url("/ui/executions")
     await expect(page.locator("#connection")).to_have_text("live")
     await page.wait_for_timeout(3_000)

@@ -81,15 +81,15 @@ async def test_an_admin_deletes_a_customer_after_seeing_the_costs(open_page, sho
     await link(page, "acme").click()
     await link(page, "Delete…").click()
     await confirm(page, "Delete 1")
-    await expect(page.locator("main h1")).to_have_text("0 executions")
+    await expect(page.locator("main h1")).to_have_text("0 runs")
     await page.locator("#flash a").click()
-    await expect(page.locator("main h1")).to_contain_text("Deletion of 1 execution")
+    await expect(page.locator("main h1")).to_contain_text("Deletion of 1 run")
 
     await page.goto(address_of(other))
     await link(page, "Delete…").click()
-    await expect(button(page, "Delete 1 execution")).to_be_visible()
-    await confirm(page, "Delete 1 execution")
-    await expect(page.locator("main h1")).to_have_text("0 executions")
+    await expect(button(page, "Delete 1 run")).to_be_visible()
+    await confirm(page, "Delete 1 run")
+    await expect(page.locator("main h1")).to_have_text("0 runs")
     assert await shop.ff.runs().count() == 0
 
 
@@ -104,7 +104,7 @@ async def test_a_download_saves_a_file_and_keeps_the_list(open_page, shop, optio
         "runs.csv",
         2,
     )
-    await expect(page.locator("main h1")).to_have_text("2 executions failed")
+    await expect(page.locator("main h1")).to_have_text("2 runs failed")
 
 
 async def test_a_live_page_says_that_its_execution_was_deleted(open_page, shop, console):

@@ -69,7 +69,7 @@ def test_every_verb_has_help(verb: str, capsys: pytest.CaptureFixture[str]) -> N
         ("replay", "the complete corrected input"),
         ("refuse", "every field that its type requires"),
         ("steps", "omit it with --key"),
-        ("cost", "retained executions"),
+        ("cost", "retained runs"),
         ("worker", "ff_execution_ended_total"),
         ("kinds", "on_failure=notify"),
         ("list", "--tag customer=acme"),

@@ -140,7 +140,7 @@ async def test_the_page_works_under_a_prefix(engine, prefix, how) -> None:
         [dialog] = addresses(listed, "data-dialog href")
         [target] = addresses(await client.get(dialog), "action")[-1:]
         done = await client.post(target, data={"reason": "enough"})
-        assert (done.url, "1 execution cancelled" in done.text) == (listed.url, True)
+        assert (done.url, "1 run cancelled" in done.text) == (listed.url, True)
         await client.post(sign_out)
         assert "API token" in (await client.get(listed.url)).text
 

@@ -25,7 +25,7 @@ INTERRUPTED: Final = 130
 
 EXIT_CODES: Final = {
     OK: "success",
-    REFUSED: "the operation was rejected, an execution did not complete, migrations are pending, "
+    REFUSED: "the operation was rejected, a run did not complete, migrations are pending, "
     "or an invariant is violated",
     USAGE: "invalid command line",
     STORE: "the store is unreachable, corrupt or full, or was written by a newer version",

@@ -25,9 +25,9 @@ ENVIRONMENT: Final = {
     "FF_URL": "URL of the store or server; --url overrides it",
     "FF_TOKEN": "API token, used when the URL points to a server",
     "FF_NAMESPACE": "namespace to work in; --namespace overrides it",
-    "FF_RETENTION": "how long workers and `retention` keep finished executions, such as 7d, or off "
+    "FF_RETENTION": "how long workers and `retention` keep finished runs, such as 7d, or off "
     f"(default: {constants.DEFAULT_RETENTION_DAYS}d)",
-    "FF_FAILED_RETENTION": "how long to keep failed and expired executions "
+    "FF_FAILED_RETENTION": "how long to keep failed and expired runs "
     f"(default: FF_RETENTION if set, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d)",
     "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
     "and `keys rotate` install (default: random)",
@@ -43,7 +43,7 @@ The placeholder hides an argument from the general help, because each action des
 """
 _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
-_KIND: Final = "execution kind, which is the handler's name"
+_KIND: Final = "kind of run, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
 _SINCE: Final = (
     "a duration such as 1h30m or 1w, a date such as 2026-12-26 (from 00:00 UTC), "
@@ -155,22 +155,22 @@ def _running_verbs(verbs: Any) -> None:
     _supervision_options(verb)
     _process_options(verb)
 
-    summary = "list the unfinished executions that an app's code could not resume, without changing the store"
+    summary = "list the unfinished runs that an app's code could not resume, without changing the store"
     verb = _verb(verbs, "check", summary, "check:check", writes=False)
     verb.add("APP", _APP)
-    verb.add("--kind KIND", "only executions of this kind")
+    verb.add("--kind KIND", "only runs of this kind")
 
-    summary = "submit an execution, and optionally wait for its result"
+    summary = "submit a run, and optionally wait for its result"
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
     verb.add("KIND", _KIND)
-    verb.add("[INPUT]", f"the execution's input: {_JSON}", shown="null")
+    verb.add("[INPUT]", f"the run's input: {_JSON}", shown="null")
     verb.add(
         "--many FILE",
         "submit one run per line of JSON in FILE (- for stdin); a line that is not JSON stops the file, "
         "and any other refused line is named while the rest are submitted",
     )
     _submission_options(verb, "run")
-    verb.add("--wait", "wait for the execution and print its result; exit with 1 if it does not complete")
+    verb.add("--wait", "wait for the run and print its result; exit with 1 if it does not complete")
     verb.add("--timeout TIME", "maximum time to wait with --wait", values.duration_ms)
 
 
@@ -194,7 +194,7 @@ def _reading_verbs(verbs: Any) -> None:
     text = f"start of the period, rounded down to the hour and at most 31 days ago: {_SINCE}"
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
 
-    summary = "add up the costs of retained executions and their descendants by the value of a tag"
+    summary = "add up the costs of retained runs and their descendants by the value of a tag"
     verb = _verb(verbs, "cost", summary, "reports:show_costs", writes=False)
     verb.add("--by KEY", "key of the tag to group by, such as customer", required=True)
     _filter_options(verb, failure_formerly="--reason")
@@ -208,24 +208,24 @@ def _reading_verbs(verbs: Any) -> None:
     verb.add("--format FORMAT", text, choices=("jsonl", "csv", "spreadsheet"), default="jsonl", shown="jsonl")
     _filter_options(verb, failure_formerly="--reason")
 
-    summary = "show an execution's state, running steps, result or error, failed children and last steps"
+    summary = "show a run's state, steps in progress, result or error, failed children and last steps"
     verb = _run_verb(verbs, "show", summary, "show:show", writes=False, choice="newest")
     verb.add("--all", "also show all attempts, the whole journal and the latest events")
 
-    summary = "list an execution's steps with their durations"
+    summary = "list a run's steps with their durations"
     verb = _run_verb(verbs, "steps", summary, "history:list_steps", writes=False, choice="newest")
     verb.add("--slowest", "list the slowest steps first, instead of in the order in which they returned")
     _page_options(verb, limit=constants.PAGE_ROWS_MAX)
 
-    summary = "print the records that an execution's handler has written with Python's logging"
+    summary = "print the records that a run's handler has written with Python's logging"
     verb = _run_verb(verbs, "logs", summary, "history:print_logs", writes=False, choice="newest")
     verb.add("--level LOWEST", "only records of this level and above: info, warning, error or critical")
     verb.add("--cursor CURSOR", "continue after a page that --json has printed")
 
-    summary = "explain why an execution is not running, and how to unblock it"
+    summary = "explain why a run is not making progress, and how to unblock it"
     verb = _run_verb(verbs, "explain", summary, "show:explain", writes=False, choice="newest")
 
-    summary = "print an execution's stream frames as they are written, until it ends"
+    summary = "print a run's stream frames as they are written, until it ends"
     verb = _run_verb(verbs, "tail", summary, "events:tail", writes=False, choice="newest")
     either = verb.add_mutually_exclusive_group()
     either.add_argument(
@@ -239,7 +239,7 @@ def _reading_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "events", "print or follow the event log", "events:events", writes=False)
     text = f"only these comma-separated event families: {', '.join(constants.EVENT_FAMILIES)}"
     verb.add("--family NAMES", text, values.names, default=(), shown="all")
-    verb.add("--tag KEY=VALUE", "only events of executions that had this tag", values.tag)
+    verb.add("--tag KEY=VALUE", "only events of runs that had this tag", values.tag)
     _event_options(verb)
 
     summary = "show who did what and why: the operator log, newest first, with one line for a bulk action"
@@ -248,12 +248,12 @@ def _reading_verbs(verbs: Any) -> None:
 
 
 def _operating_verbs(verbs: Any) -> None:
-    verb = _verb(verbs, "cancel", "cancel unfinished executions", "executions:operate", writes=True)
+    verb = _verb(verbs, "cancel", "cancel unfinished runs", "executions:operate", writes=True)
     _ids_or_filter(verb)
     _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add("--no-rollback", "cancel immediately, without running compensations")
 
-    verb = _verb(verbs, "replay", "run finished executions again", "executions:operate", writes=True)
+    verb = _verb(verbs, "replay", "start finished runs again", "executions:operate", writes=True)
     _ids_or_filter(verb, failure_formerly="--reason")
     verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
@@ -264,23 +264,21 @@ def _operating_verbs(verbs: Any) -> None:
     verb.add("--input INPUT", text, shown="the stored input")
     _correction(verb)
 
-    summary = "submit a copy of an execution that continues from a given step"
+    summary = "submit a copy of a run that continues from a given step"
     verb = _run_verb(verbs, "fork", summary, "executions:fork", writes=True, choice="only", is_alone=False)
     verb.add("STEP", "name of the first step to run again")
     verb.add("--input INPUT", f"the copy's input: {_JSON}", shown="the original input")
     _correction(verb)
 
-    summary = "prevent workers from claiming executions until they are unpaused"
+    summary = "prevent workers from claiming runs until they are unpaused"
     verb = _verb(verbs, "pause", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
     _note(verb, "note to record with the pause", default="paused by an operator")
 
-    verb = _verb(
-        verbs, "unpause", "let workers claim paused executions again", "executions:operate", writes=True
-    )
+    verb = _verb(verbs, "unpause", "let workers claim paused runs again", "executions:operate", writes=True)
     _ids_or_filter(verb)
 
-    summary = "delete finished executions and their descendants for good, with all their data"
+    summary = "delete finished runs and their descendants for good, with all their data"
     verb = _verb(verbs, "delete", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
     _note(verb)
@@ -288,7 +286,7 @@ def _operating_verbs(verbs: Any) -> None:
 
 def _signal_verbs(verbs: Any) -> None:
     for name, approved in (("approve", True), ("refuse", False)):
-        summary = f"{name} an execution's pending approval request"
+        summary = f"{name} a run's pending approval request"
         verb = _run_verb(verbs, name, summary, "signals:approve", writes=True, choice="open")
         verb.set_defaults(approved=approved)
         verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
@@ -309,7 +307,7 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("PERSON", "the person to remove")
     _note(verb, default=None)
 
-    summary = "send a signal to an execution"
+    summary = "send a signal to a run"
     verb = _run_verb(
         verbs, "signal", summary, "signals:send_signal", writes=True, choice="open", is_alone=False
     )
@@ -356,7 +354,7 @@ def _budget_verb(verbs: Any) -> None:
     verb.add(
         "--on-hard-limit POLICY",
         "when a usage report would exceed a hard limit: deny only that report, "
-        "or also pause or cancel the budget's executions",
+        "or also pause or cancel the budget's runs",
         choices=constants.HARD_LIMIT_POLICIES,
         default="deny",
         shown="deny",
@@ -387,7 +385,7 @@ def _quota_verb(verbs: Any) -> None:
     limits = {
         "--per": "length of the rate limit's sliding window",
         "--requests": "maximum number of claims per window; 0 for no limit",
-        "--concurrent": "maximum number of executions running at once; 0 for no limit",
+        "--concurrent": "maximum number of concurrent runs; 0 for no limit",
     }
     verb.add("--per TIME", limits["--per"], values.duration_ms, default=60_000, shown="1m")
     verb.add("--requests N", limits["--requests"], values.whole, default=0, shown=0)
@@ -463,7 +461,7 @@ def _lane_verb(verbs: Any) -> None:
         verb.add_action(
             action, summary, "--because", writes=True, takes={"NAME...": f"the lanes to {action}"}
         )
-    summary = "show which lanes share a partition when execution ids are partitioned by lane"
+    summary = "show which lanes share a partition when run ids are partitioned by lane"
     lanes = {"[NAME...]": "the lanes to compare (default: all lanes in the store)"}
     verb.add_action("collisions", summary, "--partitions", writes=False, takes=lanes)
 
@@ -491,7 +489,7 @@ def _declarations_verb(verbs: Any) -> None:
 
     # The list and show actions do not reject other actions' options. manage_declarations checks --because
     # itself, and accepts an empty note with any action.
-    kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this execution kind"}
+    kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this kind of run"}
     verb.add_action("list", "list handler declarations", writes=False, takes=only_kind, strict=False)
     verb.add_action(
         "show", "show a kind's declarations with their schemas", writes=False, takes=kind, strict=False
@@ -538,15 +536,13 @@ def _schedule_verb(verbs: Any) -> None:
         *timing,
         *submission_flags,
         writes=True,
-        takes=name | {"KIND": _KIND, "[INPUT]": f"input of each execution: {_JSON} (default: null)"},
+        takes=name | {"KIND": _KIND, "[INPUT]": f"input of each run: {_JSON} (default: null)"},
     )
     summary = "override a schedule's timing; omitted options stay unchanged"
     verb.add_action("change", summary, "--because", writes=True, takes=name | timing)
     summary = "restore a schedule's declared timing"
     verb.add_action("remove-overrides", summary, "--setting", "--because", writes=True, takes=name)
-    verb.add_action(
-        "pause", "stop a schedule from submitting executions", "--because", writes=True, takes=name
-    )
+    verb.add_action("pause", "stop a schedule from submitting runs", "--because", writes=True, takes=name)
     verb.add_action(
         "resume",
         "resume a paused schedule, starting with its next scheduled time",
@@ -554,7 +550,7 @@ def _schedule_verb(verbs: Any) -> None:
         writes=True,
         takes=name,
     )
-    verb.add_action("trigger", "submit one execution of a schedule now", "--because", writes=True, takes=name)
+    verb.add_action("trigger", "submit one run of a schedule now", "--because", writes=True, takes=name)
     period = {
         "START": f"start of the period: {instant}",
         "[END]": "end of the period, exclusive (default: now)",
@@ -604,19 +600,19 @@ def _store_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs", writes=True)
     verb.add("APP", _APP)
 
-    summary = "delete finished executions past their retention period, in all namespaces, in one pass"
+    summary = "delete finished runs past their retention period, in all namespaces, in one pass"
     verb = _verb(verbs, "retention", summary, "maintenance:trim", writes=True)
     verb.add(
         "--older-than TIME",
-        "delete executions that ended longer ago than this",
+        "delete runs that ended longer ago than this",
         values.duration_ms,
-        shown=f"FF_RETENTION, else {constants.DEFAULT_RETENTION_DAYS}d; for failed executions "
+        shown=f"FF_RETENTION, else {constants.DEFAULT_RETENTION_DAYS}d; for failed runs "
         f"FF_FAILED_RETENTION, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d",
     )
     most = constants.PAGE_ROWS_MAX
     verb.add(
         "--limit N",
-        f"maximum number of executions and flows to examine, up to {most}",
+        f"maximum number of runs and flows to examine, up to {most}",
         values.positive,
         default=most,
         shown=most,
@@ -733,7 +729,7 @@ def _supervision_options(verb: Parser) -> None:
     """Add the options with which a supervisor watches and replaces a worker."""
     text = "serve GET /healthz and GET /readyz on this address, such as 127.0.0.1:9465"
     verb.add("--health-listen ADDRESS", text, shown="FF_HEALTH_LISTEN_ADDR")
-    text = "claim this many executions, then drain and exit with 75"
+    text = "claim this many runs, then drain and exit with 75"
     verb.add("--max-runs N", text, values.positive, shown="no limit")
     text = "above this resident size, such as 512MiB, drain and exit with 75"
     verb.add("--max-memory SIZE", text, shown="no limit")
@@ -756,28 +752,28 @@ def _process_options(verb: Parser) -> None:
 
 def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     """Add the options that select executions; ``verbs.lists.filter_of`` reads them."""
-    verb.add("--kind KIND", "only executions of this kind")
+    verb.add("--kind KIND", "only runs of this kind")
     text = (
         "only runs in this state: waiting, delayed, rate-limited, waiting-for-others, running, suspended, "
         "completed, failed, cancelled, expired, skipped, retrying or open"
     )
     verb.add("--state STATE", text, values.state, choices=(*constants.STATES, "open", "retrying"))
-    verb.add("--lane NAME", "only executions in this lane")
+    verb.add("--lane NAME", "only runs in this lane")
     text = "only runs whose failure, retry or cancellation reason contains this text"
     verb.add("--failure TEXT", text, formerly=failure_formerly)
     verb.add("--tag KEY=VALUE...", "only runs with this tag, such as customer=acme; repeatable", values.tag)
     verb.add(
         "--since TIME",
-        f"only executions that ended (or, if unfinished, were submitted) since this time: {_SINCE}",
+        f"only runs that ended (or, if unfinished, were submitted) since this time: {_SINCE}",
         values.since,
     )
-    verb.add("--key KEY", "only executions submitted with this idempotency key")
+    verb.add("--key KEY", "only runs submitted with this idempotency key")
     text = "only runs that started with this handler version"
     verb.add("--handler-version N", text, values.whole, formerly="--version")
-    verb.add("--parent ID", "only the children of this execution", values.execution_id)
-    verb.add("--schedule NAME", "only executions submitted by this schedule")
-    verb.add("--open", "only unfinished executions")
-    verb.add("--retrying", "only executions that are being retried after a failed attempt")
+    verb.add("--parent ID", "only the children of this run", values.execution_id)
+    verb.add("--schedule NAME", "only runs submitted by this schedule")
+    verb.add("--open", "only unfinished runs")
+    verb.add("--retrying", "only runs that are being retried after a failed attempt")
 
 
 def _note(verb: Parser, text: str = _NOTE, default: str | None = "") -> None:
@@ -797,19 +793,19 @@ def _correction(verb: Parser) -> None:
 def _ids_or_filter(verb: Parser, *, failure_formerly: str = "") -> None:
     verb.add(
         "[ID...]",
-        "execution ids; omit them to use --key or another filter",
+        "run ids; omit them to use --key or another filter",
         values.execution_id,
         dest="execution_ids",
     )
     _filter_options(verb, failure_formerly=failure_formerly)
-    verb.add("--yes", "act on all matching executions without asking for confirmation")
+    verb.add("--yes", "act on all matching runs without asking for confirmation")
 
 
 def _event_options(verb: Parser) -> None:
     """Add the options that select which part of the event log is printed."""
     verb.add("--follow", "print new events until interrupted; starts now unless --cursor is given")
     verb.add("--cursor CURSOR", "start after the event with this cursor")
-    verb.add("--execution ID", "only events of this execution", values.execution_id)
+    verb.add("--execution ID", "only events of this run", values.execution_id)
     verb.add_key("newest", "execution", "only events of the run with this idempotency key")
     verb.add("--everywhere", "print events of all namespaces, not only the current namespace")
 

@@ -14,7 +14,7 @@ from flowfabric.cli.parser import ENVIRONMENT, build_parser
 INTRODUCTION = """\
 # Command line
 
-`flowfabric` runs workers, and submits, inspects and manages executions.
+`flowfabric` starts workers, and submits, inspects and manages runs.
 `python -m flowfabric` is the same command.
 
 Results go to standard output, and everything else to standard error.
@@ -23,7 +23,7 @@ With `--json`, a command prints one JSON document.
 `submit --many`, `tail`, `cancel`, `replay` and `worker` print one document per line.
 Field names are those of the contracts; `result_json` is the decoded form of `result`.
 
-Write execution ids in full, and quote them because they contain braces: `'{fp:7}:01997b3e-…'`.
+Write run ids in full, and quote them because they contain braces: `'{fp:7}:01997b3e-…'`.
 Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1w`, `1h30m`.
 
 An option has one meaning in all commands: `--failure` selects runs, and `--because` is a note.

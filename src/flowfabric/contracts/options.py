@@ -62,9 +62,7 @@ OPTIONS: Final = (
     Option(
         "idempotency_key",
         "text",
-        Flag(
-            "--idempotency-key KEY", "deduplication key; submitting it again returns the existing execution"
-        ),
+        Flag("--idempotency-key KEY", "deduplication key; submitting it again returns the existing run"),
         {"run": "idempotency_key"},
     ),
     Option(
@@ -72,7 +70,7 @@ OPTIONS: Final = (
         "duration",
         Flag(
             "--key-window TIME",
-            "how long the idempotency key stays in effect after the execution ends",
+            "how long the idempotency key stays in effect after the run ends",
             f"{constants.DEFAULT_KEY_WINDOW_DAYS}d",
         ),
         {"run": "key_window_ms"},
@@ -80,20 +78,20 @@ OPTIONS: Final = (
     Option(
         "delay",
         "duration",
-        Flag("--delay TIME", "how long to wait before a worker may claim the execution"),
+        Flag("--delay TIME", "how long to wait before a worker may claim the run"),
         {"run": "delay_ms", "schedule": "delay_ms", "member": "delay"},
     ),
     Option(
         "deadline",
         "duration",
-        Flag("--deadline TIME", "how long until the unfinished execution expires", "the handler's deadline"),
+        Flag("--deadline TIME", "how long until the unfinished run expires", "the handler's deadline"),
         {"run": "execution_deadline_at", "member": "deadline"},
     ),
-    _everywhere("tags", "tags", Flag("--tag KEY=VALUE...", "tag for the execution; repeatable")),
+    _everywhere("tags", "tags", Flag("--tag KEY=VALUE...", "tag for the run; repeatable")),
     _everywhere(
         "policy",
         "policy",
-        Flag("--policy JSON", "execution policy, whose parts override the handler's: JSON text or @file"),
+        Flag("--policy JSON", "the run's policy, whose parts override the handler's: JSON text or @file"),
     ),
     _everywhere(
         "budgets", "names", Flag("--budget NAME...", "budget to charge; repeatable", "the handler's budgets")
@@ -103,13 +101,13 @@ OPTIONS: Final = (
         "amounts",
         Flag(
             "--max-usage NAME=NUMBER...",
-            "maximum usage of the execution and its children, such as tokens=1000; repeatable",
+            "maximum usage of the run and its children, such as tokens=1000; repeatable",
             "the handler's limits",
             formerly="--limit",
         ),
     ),
     _everywhere(
-        "quota", "text", Flag("--quota NAME", "quota policy that admits the execution", "the handler's quota")
+        "quota", "text", Flag("--quota NAME", "quota policy that admits the run", "the handler's quota")
     ),
     _everywhere(
         "quota_key",
@@ -119,7 +117,7 @@ OPTIONS: Final = (
     _everywhere(
         "lock",
         "text",
-        Flag("--lock NAME", "lock that the execution holds while it runs", "the handler's lock"),
+        Flag("--lock NAME", "lock that the run holds", "the handler's lock"),
     ),
     Option(
         "overlap",

@@ -126,7 +126,7 @@ async def tagged(ran):
 
 async def test_every_link_and_form_of_a_list_keeps_all_its_tags(client, tagged):
     page = await read(client, f"/ui/executions?state=failed&{BOTH}")
-    assert text(page).startswith("1 execution failed")
+    assert text(page).startswith("1 run failed")
     for label in (
         "Replay all…",
         "Delete…",
@@ -268,7 +268,7 @@ async def test_the_child_of_a_parent_that_has_completed_is_offered_by_itself(cli
 async def test_a_replay_of_children_and_other_runs_keeps_its_button_and_names_the_parents(client, ran):
     parent, _ = await ran("send_all", 0), await ran("send", "x")
     dialog = await read(client, "/ui/replay?state=failed&kind=send")
-    assert text(dialog).startswith("Replay 1 execution?")
+    assert text(dialog).startswith("Replay 1 run?")
     assert link(dialog, "send_all") == address_of(parent)
 
 
@@ -301,7 +301,7 @@ async def test_a_dialog_that_would_change_nothing_says_why_and_has_no_button(cli
 async def test_a_bulk_form_that_is_sent_again_reports_its_first_outcome(client, ran):
     await ran("send", "x")
     await ran("hold", None)
-    assert "1 execution deleted." in await confirm(client, "/ui/delete?kind=send", times=2)
+    assert "1 run deleted." in await confirm(client, "/ui/delete?kind=send", times=2)
 
 
 # The operator log and locks
@@ -319,7 +319,7 @@ async def test_the_log_says_who_did_what_and_folds_a_bulk_action(client, ff, sim
     )
     own = await read(client, link(page, '<span class="unseen">All actions on'))
     assert re.search("Deleted a run .* Replayed a run that is no longer kept in a bulk action", text(own))
-    assert "Replay of 2 executions" in await read(client, link(own, "bulk action"))
+    assert "Replay of 2 runs" in await read(client, link(own, "bulk action"))
     assert "No operator has acted" in await read(client, f"/ui/log?execution={tagged[2].execution_id}")
 
 

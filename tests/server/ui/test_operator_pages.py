@@ -176,7 +176,7 @@ async def test_a_signal_to_an_ended_execution_is_refused_in_an_operators_words(c
     await sim.settle()
     response = await form.send(client)
     assert response.status_code == 409
-    assert "The signal was not sent, because the execution has ended." in response.text
+    assert "The signal was not sent, because the run has ended." in response.text
 
 
 async def test_a_view_names_the_query_parameter_that_is_missing(client):
@@ -191,7 +191,7 @@ async def test_a_key_of_several_executions_leads_to_their_list(client, ff, sim, 
         await sim.advance(120)
     await ran("send", Letter("1"))
     page = text(await read(client, "/ui/search?q=daily&state=failed"))
-    assert page.startswith("2 executions")
+    assert page.startswith("2 runs")
     assert "key: daily" in page
 
 
@@ -229,7 +229,7 @@ async def test_failed_children_are_listed_once(client, ran, monkeypatch):
     assert re.findall("failed|completed", text(page, "children")) == ["failed", "failed"]
     monkeypatch.setattr("flowfabric.server.ui.execution.FAILED_CHILDREN_SHOWN", 1)
     page = await read(client, address_of(await ran("send_all", ["x", "y"])))
-    assert text(await read(client, link(page, "All failed children"))).startswith("2 executions failed")
+    assert text(await read(client, link(page, "All failed children"))).startswith("2 runs failed")
 
 
 async def test_the_latest_logs_lead_to_all_of_them_and_can_be_filtered(client, ff, ran):
@@ -426,7 +426,7 @@ async def test_the_kind_that_got_slower_is_named_and_comes_first(client, ff, sim
     assert re.findall('id="kind-(.*?)"', page) == ["render", "send"]
     assert "50 % was 0 %" in text(page, "kind-send")
     failed = html.unescape(re.search('href="([^"]*state=failed[^"]*)"', page)[1])
-    assert text(await read(client, failed)).startswith("1 execution failed")
+    assert text(await read(client, failed)).startswith("1 run failed")
 
 
 @everywhere
@@ -475,7 +475,7 @@ async def test_a_download_has_the_listed_executions_of_the_readers_namespace(cli
 async def test_deleting_an_execution_counts_warns_and_leads_to_the_list(client, engine, ran):
     run, other = await ran("send_all", ["1", "2"]), await ran("send", Letter("1"))
     dialog = await read(client, link(await read(client, address_of(run)), "Delete…"))
-    for words in ("Delete 3 executions", "cannot be undone", "backups stay"):
+    for words in ("Delete 3 runs", "cannot be undone", "backups stay"):
         assert words in text(dialog)
     assert (await HtmlForm(dialog).send(client)).status_code == 400
     assert len(await stored(engine)) == 4
@@ -528,8 +528,8 @@ async def test_deleting_by_filter_keeps_open_and_later_executions(client, sim, r
     await HtmlForm(dialog).send(client, REASON)
     assert await stored(sim.engine) == {run.execution_id for run in (waiting, other, later)}
     page = await read(client, "/ui/")
-    assert "1 execution deleted, 1 refused." in page
-    progress = await read(client, link(page, "Deletion of 1 execution"))
+    assert "1 run deleted, 1 refused." in page
+    progress = await read(client, link(page, "Deletion of 1 run"))
     assert f'href="{address_of(waiting)}"' in progress
     assert "Tags customer=acme" in text(progress)
 
@@ -541,11 +541,11 @@ async def test_a_bulk_deletion_can_be_stopped(client, sim, ran, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.operations.bulk._do_round", stand_still)
     await ran("send", Letter("1"))
     await (await open_form(client, "/ui/delete?kind=send")).send(client, REASON)
-    progress = link(await read(client, "/ui/"), "Deletion of 0 executions")
+    progress = link(await read(client, "/ui/"), "Deletion of 0 runs")
     await (await open_form(client, link(await read(client, progress), "Stop…"))).send(client, REASON)
     monkeypatch.undo()
     await sim.advance(60)
-    assert text(await read(client, progress)).startswith("Deletion of 0 executions stopped")
+    assert text(await read(client, progress)).startswith("Deletion of 0 runs stopped")
     assert len(await stored(sim.engine)) == 1
 
 

@@ -4,6 +4,7 @@ import asyncio
 import html
 import re
 from contextlib import suppress
+from html.parser import HTMLParser
 
 import httpx
 import pytest
@@ -28,6 +29,9 @@ TOKENS = (
     entry_for("signal", "ben", [Role.SIGNAL], "shop"),
     entry_for("stranger", "sam", [Role.OPERATOR], "elsewhere"),
 )
+LABELS = ("alt", "aria-label", "data-label", "placeholder", "title")
+OLD_WORD = re.compile(r"(?<!--)(?<!durable )\bexecutions?\b", re.IGNORECASE)
+"""The word by itself: not in a flag, in a name such as ``execution_id``, or in "durable execution"."""
 
 
 @pytest.fixture
@@ -274,6 +278,59 @@ async def test_long_outputs_come_in_pages(client, shop, monkeypatch):
     assert ">line: 100\n</pre>" in await read(client, later)
 
 
+# Wording
+
+
+class VisibleText(HTMLParser):
+    """The texts that a page shows or a screen reader speaks, without the tracebacks that handlers log."""
+
+    def __init__(self, page):
+        super().__init__()
+        self.texts = []
+        self.feed(page)
+
+    def handle_starttag(self, tag, attrs):
+        self.texts += [value for name, value in attrs if name in LABELS and value]
+
+    def handle_data(self, data):
+        if not data.strip().startswith("Traceback (most recent call last):"):
+            self.texts.append(data.strip())
+
+
+async def test_no_page_or_dialog_says_execution(client, shop):
+    found, seen = set(), set()
+
+    async def visit(address):
+        answer = await client.get(address, follow_redirects=True)
+        assert answer.headers["content-type"].startswith("text/html"), address
+        found.update(text for text in VisibleText(answer.text).texts if OLD_WORD.search(text))
+        if answer.status_code == 200:
+            seen.add(address.partition("?")[0])
+        return answer.text
+
+    for address in (*LISTS.values(), "/ui/costs", "/ui/start", "/ui/nowhere", "/ui/sign-in"):
+        await visit(address)
+    pages = await shop.everything()
+    dialogs = {"/ui/start", "/ui/start?kind=send_invoice", "/ui/delete?state=failed"}
+    for address in pages.values():
+        dialogs.update(addresses(await visit(address), "data-dialog href"))
+    for address in (*dialogs, f"{pages['execution-failed']}/delete", f"{pages['execution-running']}/delete"):
+        await visit(address)
+    link = await (await shop.question("choose_carrier")).waitpoint_link("carrier", public_url="http://server")
+    await visit(link)
+    assert found == set()
+
+    for path in (route.path.replace("/live/", "/") for route in ROUTES if "/live/" in route.path):
+        assert any(re.fullmatch(re.sub(r"\{.*?\}", "[^/]+", path), address) for address in seen), path
+
+
+async def test_the_navigation_and_the_namespace_menu_lead_to_the_list_of_runs(client, shop):
+    await shop.invoices(1)
+    page = await read(client, "/ui/executions")
+    assert '<a href="/ui/executions" aria-current="page">Runs</a>' in page
+    assert '<a href="/ui/executions?ns=shop">shop</a>' in page
+
+
 # Actions
 
 
@@ -348,7 +405,7 @@ async def test_a_bulk_replay_can_be_stopped(client, shop):
     page = (await client.post(target, data={**fields, "at_once": "1"}, follow_redirects=True)).text
     [stop] = addresses(await read(client, addresses(page, "href")[-1]), "data-dialog href")
     page = (await client.post(stop, data={"reason": "enough"}, follow_redirects=True)).text
-    assert re.search("Replay of 1 execution .*stopped", page)
+    assert re.search("Replay of 1 run .*stopped", page)
 
 
 async def test_a_bulk_action_asks_for_the_namespace_where_there_are_several(client, shop):

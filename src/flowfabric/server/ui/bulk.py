@@ -38,14 +38,14 @@ async def replay_all(request: PageRequest) -> Dialog:
 async def cancel_all(request: PageRequest) -> Dialog:
     """Cancel all executions that match the filter in the query string."""
     return await _bulk_dialog(
-        request, BulkAct.CANCEL, "Children of these executions are cancelled too. You can replay them later."
+        request, BulkAct.CANCEL, "Children of these runs are cancelled too. You can replay them later."
     )
 
 
 @action("delete", "delete_execution", query=(*FILTERS, "as_of"))
 async def delete_all(request: PageRequest) -> Dialog:
     """Delete all executions that match the filter in the query string. The engine refuses an empty filter."""
-    text = "Descendants are deleted too. Open executions, flow members and the children of other executions"
+    text = "Descendants are deleted too. Open runs, flow members and the children of other runs"
     return await _bulk_dialog(request, BulkAct.DELETE, f"{text} are kept, and listed afterwards.")
 
 
@@ -79,13 +79,13 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
                 as_of=as_of,
             )
         )
-        message = f"{number(started.done, 'execution')} {_PAST_TENSE[bulk_act]}"
+        message = f"{number(started.done, 'run')} {_PAST_TENSE[bulk_act]}"
         message += " so far" if started.state is BulkState.RUNNING else ""
         message += f", {started.refused:,} refused." if started.refused else "."
         return FlashMessage(message, link=request.url(f"bulk/{started.bulk_id}"))
 
     dialog = Dialog(
-        title=f"{bulk_act.title()} {number(preview, 'execution')}?",
+        title=f"{bulk_act.title()} {number(preview, 'run')}?",
         text=text,
         button=f"{bulk_act.title()} {number(preview)}",
         act=act,
@@ -125,5 +125,5 @@ async def stop(request: PageRequest) -> Dialog:
     if progress.state is not BulkState.RUNNING:
         text = "The bulk action has already ended. Go back to see its result."
         return Dialog(title="Nothing to stop", text=text, button="", act=act)
-    text = "Changes made so far are not undone. The remaining executions are left unchanged."
+    text = "Changes made so far are not undone. The remaining runs are left unchanged."
     return Dialog(title=f"Stop this bulk {progress.act}?", text=text, button="Stop", act=act)

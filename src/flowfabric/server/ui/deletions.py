@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 @action("executions/{execution_id}/delete", "delete_execution")
 async def delete_execution(request: PageRequest) -> Dialog:
     """Delete an execution with its attached descendants."""
-    kind = "this execution"
+    kind = "this run"
     with suppress(errors.ExecutionNotFound):
         kind = (await request.read(ReadRunArgs(execution_id=request.execution_id))).execution_kind
     return await _dialog(request, DeleteExecutionArgs(execution_id=request.execution_id), kind, "executions")
@@ -48,12 +48,12 @@ async def _dialog(
 
     async def act(reason: str) -> Response:
         deleted = await request.execute(replace(command, reason=reason))
-        flash = FlashMessage(f"Deleted {subject}: {number(deleted.executions, 'execution')} in total.")
+        flash = FlashMessage(f"Deleted {subject}: {number(deleted.executions, 'run')} in total.")
         return request.go_back(flash, request.url(list_path))
 
     return Dialog(
         title=f"Cannot delete {subject}" if refusal else f"Delete {subject}?",
-        button=f"Delete {number(count, 'execution')}" if count else "Delete",
+        button=f"Delete {number(count, 'run')}" if count else "Delete",
         act=act,
         template="delete_dialog",
         context={"count": count, "is_merged": is_merged, "refusal": refusal},

@@ -171,5 +171,5 @@ async def cancel(request: PageRequest) -> Dialog:
             f"{run.execution_kind} is {'cancelled' if outcome.public_state in ENDED else 'rolling back'}."
         )
 
-    text = "The execution stops, and its children are cancelled too. You can replay it later."
-    return Dialog(title=f"Cancel {run.execution_kind}?", text=text, button="Cancel the execution", act=act)
+    text = "The run stops, and its children are cancelled too. You can replay it later."
+    return Dialog(title=f"Cancel {run.execution_kind}?", text=text, button="Cancel the run", act=act)

@@ -83,8 +83,8 @@ def total(counts: Iterable[Counted]) -> CappedCount:
 def number(value: int | Counted, noun: str = "") -> str:
     """Format a count with thousands separators and an optional pluralised noun.
 
-    >>> number(1, "worker"), number(CappedCount(count=10_000, exact=False), "execution")
-    ('1 worker', '10,000+ executions')
+    >>> number(1, "worker"), number(CappedCount(count=10_000, exact=False), "run")
+    ('1 worker', '10,000+ runs')
     """
     text = f"{value:,}" if isinstance(value, int) else f"{value.count:,}{'' if value.exact else '+'}"
     return f"{text} {noun}{'' if text == '1' else 's'}" if noun else text

@@ -64,9 +64,7 @@ async def answer(request: PageRequest) -> Response:
     )
     question = next(iter((await request.read(lookup)).questions), None)
     if question is None:
-        raise refused(
-            409, "This question is closed: it was answered, it timed out, or its execution has ended."
-        )
+        raise refused(409, "This question is closed: it was answered, it timed out, or its run has ended.")
     form = form_of(question, request.form)
     try:
         summary, payload = _read_answer(request, question, form.values or {})

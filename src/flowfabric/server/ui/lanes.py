@@ -35,9 +35,9 @@ _CHANGES: Final[dict[str, tuple[str, str, str]]] = {
     LaneState.PAUSED: (
         "Pause",
         "paused",
-        "Workers stop claiming from the lane. Running executions continue, and new ones wait.",
+        "Workers stop claiming from the lane. Runs in progress continue, and new ones wait.",
     ),
-    LaneState.DRAINING: ("Drain", "draining", "The lane rejects submissions. Existing executions still run."),
+    LaneState.DRAINING: ("Drain", "draining", "The lane rejects submissions. Existing runs continue."),
     LaneState.DISABLED: ("Disable", "disabled", "The lane rejects submissions, and workers stop claiming."),
 }
 

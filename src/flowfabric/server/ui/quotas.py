@@ -16,7 +16,7 @@ from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
 
 LIMITS: Final = {
-    "max_concurrent": "Concurrent executions",
+    "max_concurrent": "Concurrent runs",
     "max_requests_per_window": "Claims per window",
     "window_seconds": "Window in seconds",
 }
@@ -37,7 +37,7 @@ async def change_quota_limits(request: PageRequest) -> Dialog:
 
     return Dialog(
         title=f"Change the limits of {name}",
-        text="Waiting executions start once the limits allow; running ones continue. 0 means no limit.",
+        text="Waiting runs start once the limits allow; those in progress continue. 0 means no limit.",
         button="Change the limits",
         act=act,
         template="quota_dialog",

@@ -66,7 +66,7 @@ async def signal(request: PageRequest) -> Dialog:
         if request.form_key and await load_one(request.engine.store, Dedup, f"{scope}/{request.form_key}"):
             return request.go_back(FlashMessage(f"This form has already sent the signal {name}."), address)
         if is_terminal(execution):
-            raise refused(409, "The signal was not sent, because the execution has ended.")
+            raise refused(409, "The signal was not sent, because the run has ended.")
         payload, encoding = form.read()
         command = SendSignalArgs(
             execution_id=execution.execution_id,
@@ -103,7 +103,7 @@ async def _load_execution(request: PageRequest) -> Execution:
     run = await request.read(ReadRunArgs(execution_id=request.execution_id))
     execution = await load_one(request.engine.store, Execution, run.execution_id)
     if execution is None:
-        raise refused(404, "This execution has been deleted.")
+        raise refused(404, "This run has been deleted.")
     return execution
 
 

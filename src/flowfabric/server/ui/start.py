@@ -57,7 +57,7 @@ async def start(request: PageRequest) -> Dialog:
         raise refused(400, "Choose a kind and a namespace first.")
 
     context = {"kind": kind, "declarations": declarations, "cursors": cursors, "namespaces": namespaces}
-    return Dialog(title="Start an execution", button="", act=act, template="start_kinds", context=context)
+    return Dialog(title="Start a run", button="", act=act, template="start_kinds", context=context)
 
 
 def _start_dialog(
@@ -79,11 +79,11 @@ def _start_dialog(
             )
         except errors.IdempotencyConflict:
             if own_key:
-                context["key_error"] = "an execution with another input already has this key"
+                context["key_error"] = "a run with another input already has this key"
                 raise
             # With a new id, the form that is shown next counts as a new one.
             request.request_id = None
-            message = "This form has already started an execution with another input. Send it again to start"
+            message = "This form has already started a run with another input. Send it again to start"
             raise refused(409, f"{message} a second one.") from None
         except errors.InvalidInput as error:
             if error.field == "idempotency_key":
