@@ -324,6 +324,14 @@ async def test_no_page_or_dialog_says_execution(client, shop):
         assert any(re.fullmatch(re.sub(r"\{.*?\}", "[^/]+", path), address) for address in seen), path
 
 
+async def test_the_events_of_an_expired_run_do_not_say_execution(client, shop):
+    await shop.budget()
+    run = await reach(await shop.ff.submit("write_reply", {"ticket": 881}, deadline=2), "expired")
+    texts = VisibleText(await read(client, address_of(run))).texts
+    assert any("expired:deadline" in text for text in texts)
+    assert not [text for text in texts if OLD_WORD.search(text)]
+
+
 async def test_the_navigation_and_the_namespace_menu_lead_to_the_list_of_runs(client, shop):
     await shop.invoices(1)
     page = await read(client, "/ui/executions")

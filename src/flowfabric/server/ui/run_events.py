@@ -35,7 +35,7 @@ async def read_events(request: PageRequest) -> Context:
         if not isinstance(event, LeaseEvent):
             events.append((event.at_ms, *_describe(event)))
         elif event.change is not LeaseChange.RENEWED:
-            detail = event.worker_instance_id, (event.reason or "").replace("_", " ")
+            detail = event.worker_instance_id, _in_words(event.reason or "")
             leases.append((event.at_ms, f"lease {event.change}", ", ".join(filter(None, detail))))
     return {"events": events, "lease_events": leases, "later_events": listed.next_cursor}
 
@@ -58,5 +58,10 @@ def _describe(event: AnyEvent) -> tuple[str, str]:
     detail = ": ".join(str(detail) for detail in details if detail)
     # An operator's reason is text, but the engine's is a code.
     if event.family is not Family.OPERATOR:
-        detail = "" if detail == event.name else detail.replace("_", " ")
+        detail = "" if detail == event.name else _in_words(detail)
     return event.name.replace("_", " "), detail
+
+
+def _in_words(code: str) -> str:
+    """Turn one of the engine's reason codes into the page's words."""
+    return code.replace("execution_deadline", "deadline").replace("_", " ")
