@@ -20,13 +20,15 @@ from flowfabric.server.routes import ROUTES
 from flowfabric.settings import EVERYTHING, OTHERS, read_file, read_values
 from flowfabric.worker import WorkerOptions
 from flowfabric.worker.deadline import GRACE_S
+from tests.docs.pages import name_of
 from tests.project.tree import ROOT
 from tools import build
 from tools.dashboard import PANELS
 
 DEPLOY = ROOT / "deploy"
 FILES = [path for path in sorted(DEPLOY.iterdir()) if path.is_file() and path.suffix != ".json"]
-FILES += sorted((ROOT / "docs").glob("*.md"))
+GUIDES = sorted((ROOT / "docs").glob("*.md"))
+FILES += GUIDES + [page for guide in GUIDES if (page := guide.parent / "reference" / guide.name).exists()]
 UNITS = sorted(DEPLOY.glob("*.service"))
 PROBE = re.compile(r"9090(/\w+z)\b")
 
@@ -158,7 +160,7 @@ def test_compose_builds_images_that_exist_and_lets_them_drain() -> None:
     assert "greet" in runpy.run_path(DEPLOY / mounted.partition(":")[0])["ff"].handlers
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
+@pytest.mark.parametrize("file", FILES, ids=name_of)
 def test_every_variable_and_probe_that_is_named_exists(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     known = {setting.variable for setting in EVERYTHING} | OTHERS.keys()
@@ -187,4 +189,6 @@ def test_compose_scrapes_its_processes_and_evaluates_the_alert_of_the_manual() -
     assert values["metrics_listen"] == f"0.0.0.0:{targets['port']}"
     assert all(values[name] for name in ("health_listen", "max_runs", "max_memory", "max_process_runs"))
     [rules] = prometheus["rule_files"]
-    assert files[rules].partition("\n")[2] in (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
+    assert files[rules].partition("\n")[2] in (ROOT / "docs/reference/monitoring.md").read_text(
+        encoding="utf-8"
+    )
