@@ -50,6 +50,7 @@ from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, refusal, require
 
 if TYPE_CHECKING:
+    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.client.transactions import AsyncConnection, PlainConnection, SyncTransaction, Transaction
     from flowfabric.contracts.events import AnyEvent, Family
     from flowfabric.engine.codecs import Codec
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+In = TypeVar("In")
 
 log = logging.getLogger("flowfabric")
 
@@ -281,13 +283,28 @@ class FlowFabric(HandlerRegistry):
 
     @overload
     async def submit(
-        self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]
+        self, handler: NeedsNoInput[R], input: None = None, **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    async def submit(
+        self, handler: TakesTaskAndInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    async def submit(
+        self, handler: TakesInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    async def submit(
+        self, handler: Handler[..., R], input: Arguments, **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
     async def submit(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Run[Any]: ...
 
-    async def submit(
+    async def submit(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
@@ -321,7 +338,17 @@ class FlowFabric(HandlerRegistry):
 
     @overload
     async def submit_many(
-        self, handler: Handler[..., R], inputs: Sequence[Any], **options: Unpack[SubmitOptions]
+        self, handler: TakesTaskAndInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    async def submit_many(
+        self, handler: TakesInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    async def submit_many(
+        self, handler: Handler[..., R], inputs: Sequence[Arguments | None], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
     @overload
@@ -329,7 +356,7 @@ class FlowFabric(HandlerRegistry):
         self, handler: str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]: ...
 
-    async def submit_many(
+    async def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
         """Submit one execution per input or bound call, all of the same kind; see ``submit``.
@@ -417,6 +444,16 @@ class FlowFabric(HandlerRegistry):
             borrow_store(store, connection), self._submissions, lambda: self.engine, self._codecs
         )
         return Transaction(core) if core.is_awaited else SyncTransaction(core)
+
+    @overload
+    def run(
+        self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: type[R]
+    ) -> Run[R]: ...
+
+    @overload
+    def run(
+        self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
+    ) -> Run[Any]: ...
 
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
@@ -625,7 +662,52 @@ class FlowFabric(HandlerRegistry):
         _ = self.engine
         return Quota(self._engines, self.namespace, name)
 
+    @overload
     async def create_schedule(
+        self,
+        name: str,
+        when: Cron | Every,
+        handler: NeedsNoInput[Any],
+        input: None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> Schedule: ...
+
+    @overload
+    async def create_schedule(
+        self,
+        name: str,
+        when: Cron | Every,
+        handler: TakesTaskAndInput[In, Any],
+        input: Input[In],
+        **options: Unpack[SubmitOptions],
+    ) -> Schedule: ...
+
+    @overload
+    async def create_schedule(
+        self,
+        name: str,
+        when: Cron | Every,
+        handler: TakesInput[In, Any],
+        input: Input[In],
+        **options: Unpack[SubmitOptions],
+    ) -> Schedule: ...
+
+    @overload
+    async def create_schedule(
+        self,
+        name: str,
+        when: Cron | Every,
+        handler: Handler[..., Any],
+        input: Arguments,
+        **options: Unpack[SubmitOptions],
+    ) -> Schedule: ...
+
+    @overload
+    async def create_schedule(
+        self, name: str, when: Cron | Every, handler: str, input: Any = None, **options: Unpack[SubmitOptions]
+    ) -> Schedule: ...
+
+    async def create_schedule(  # type: ignore[misc]
         self,
         name: str,
         when: Cron | Every,

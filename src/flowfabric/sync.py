@@ -34,7 +34,9 @@ if TYPE_CHECKING:
     from datetime import datetime
     from types import FrameType
 
+    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.client.approvals import OpenApproval
+    from flowfabric.client.cron import Cron, Every
     from flowfabric.client.declarations import Declaration
     from flowfabric.client.kinds import KindList
     from flowfabric.client.submissions import SubmitOptions
@@ -48,6 +50,7 @@ if TYPE_CHECKING:
 __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota", "Run", "Runs", "Schedule"]
 
 R = TypeVar("R")
+In = TypeVar("In")
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -76,11 +79,68 @@ class FlowFabric(HandlerRegistry):
     # contain a key named `self`.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget)  # type: ignore[arg-type]
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota)
-    create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule)
     pause_lane = blocking(AsyncFlowFabric.pause_lane)
     drain_lane = blocking(AsyncFlowFabric.drain_lane)
     disable_lane = blocking(AsyncFlowFabric.disable_lane)
     resume_lane = blocking(AsyncFlowFabric.resume_lane)
+
+    if TYPE_CHECKING:
+        # The type of `blocking_twin` cannot carry overloads.
+        @overload
+        def create_schedule(
+            self,
+            name: str,
+            when: Cron | Every,
+            handler: NeedsNoInput[Any],
+            input: None = None,
+            **options: Unpack[SubmitOptions],
+        ) -> Schedule: ...
+
+        @overload
+        def create_schedule(
+            self,
+            name: str,
+            when: Cron | Every,
+            handler: TakesTaskAndInput[In, Any],
+            input: Input[In],
+            **options: Unpack[SubmitOptions],
+        ) -> Schedule: ...
+
+        @overload
+        def create_schedule(
+            self,
+            name: str,
+            when: Cron | Every,
+            handler: TakesInput[In, Any],
+            input: Input[In],
+            **options: Unpack[SubmitOptions],
+        ) -> Schedule: ...
+
+        @overload
+        def create_schedule(
+            self,
+            name: str,
+            when: Cron | Every,
+            handler: Handler[..., Any],
+            input: Arguments,
+            **options: Unpack[SubmitOptions],
+        ) -> Schedule: ...
+
+        @overload
+        def create_schedule(
+            self,
+            name: str,
+            when: Cron | Every,
+            handler: str,
+            input: Any = None,
+            **options: Unpack[SubmitOptions],
+        ) -> Schedule: ...
+
+        def create_schedule(self, *args: Any, **options: Any) -> Schedule:
+            """Create a schedule; see ``flowfabric.FlowFabric.create_schedule``."""
+
+    else:
+        create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule)
 
     @property
     def engine(self) -> Engine:
@@ -132,12 +192,29 @@ class FlowFabric(HandlerRegistry):
         self.stop()
 
     @overload
-    def submit(self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]) -> Run[R]: ...
+    def submit(
+        self, handler: NeedsNoInput[R], input: None = None, **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    def submit(
+        self, handler: TakesTaskAndInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    def submit(
+        self, handler: TakesInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    def submit(
+        self, handler: Handler[..., R], input: Arguments, **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
 
     @overload
     def submit(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Run[Any]: ...
 
-    def submit(
+    def submit(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
@@ -149,7 +226,17 @@ class FlowFabric(HandlerRegistry):
 
     @overload
     def submit_many(
-        self, handler: Handler[..., R], inputs: Sequence[Any], **options: Unpack[SubmitOptions]
+        self, handler: TakesTaskAndInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    def submit_many(
+        self, handler: TakesInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    def submit_many(
+        self, handler: Handler[..., R], inputs: Sequence[Arguments | None], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
     @overload
@@ -157,7 +244,7 @@ class FlowFabric(HandlerRegistry):
         self, handler: str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]: ...
 
-    def submit_many(
+    def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
         """Submit many executions of one kind in one call; see ``flowfabric.FlowFabric.submit_many``."""
@@ -194,6 +281,16 @@ class FlowFabric(HandlerRegistry):
         if not isinstance(transaction, SyncTransaction):
             raise UnusableConnection("flowfabric.sync needs a synchronous connection, but got an async one.")
         return transaction
+
+    @overload
+    def run(
+        self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: type[R]
+    ) -> Run[R]: ...
+
+    @overload
+    def run(
+        self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
+    ) -> Run[Any]: ...
 
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any

@@ -94,7 +94,7 @@ def with_keywords(task: SyncTask, condition: ResumeCondition) -> None:
     task.with_options(retries="3")  # type: ignore[arg-type]
     task.create_waitpoint("w", expires_in="1d")  # type: ignore[arg-type]
     task.waitpoint_link(waitpoint, "go", url="https://example.com")  # type: ignore[call-arg]
-    task.wait_for_signal("go", timeout="5s")  # type: ignore[arg-type]
+    task.wait_for_signal("go", timeout="5s")  # type: ignore[call-overload]
     task.wait_for_approval(approvers=["ada"])  # type: ignore[call-arg]
     task.suspend(condition, ("w",))  # type: ignore[arg-type]
     task.suspend(condition, (), timeout_ms=5)  # type: ignore[call-arg]
@@ -229,7 +229,7 @@ def use_blocking_app() -> None:
         assert_type(run, sync.Run[int])
         assert_type(run.result(timeout=5), int)
         assert_type(app.submit("kind").result(), Any)
-        assert_type(app.submit_many(counted, [1]), list[sync.Run[int]])
+        assert_type(app.submit_many(counted, [Document()]), list[sync.Run[int]])
         app.submit(counted, colour="red")  # type: ignore[call-overload]
         run.no_such_thing()  # type: ignore[attr-defined]
 

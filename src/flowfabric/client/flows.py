@@ -70,10 +70,12 @@ from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, seconds
 
 if TYPE_CHECKING:
+    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.engine.interface import AnyEngine, Clock
     from flowfabric.handlers import Handler, Target
 
 R = TypeVar("R")
+In = TypeVar("In")
 
 ENDED: Final = frozenset({"completed", "failed", "cancelled"})
 """The terminal states of a flow."""
@@ -198,8 +200,41 @@ class Flow:
     @overload
     def add(
         self,
-        handler: Target[R],
-        input: Any = None,
+        handler: NeedsNoInput[R],
+        input: None = None,
+        *,
+        after: After = (),
+        name: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> Member[R]: ...
+
+    @overload
+    def add(
+        self,
+        handler: TakesTaskAndInput[In, R],
+        input: Input[In],
+        *,
+        after: After = (),
+        name: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> Member[R]: ...
+
+    @overload
+    def add(
+        self,
+        handler: TakesInput[In, R],
+        input: Input[In],
+        *,
+        after: After = (),
+        name: str | None = None,
+        **options: Unpack[SubmitOptions],
+    ) -> Member[R]: ...
+
+    @overload
+    def add(
+        self,
+        handler: Handler[..., R],
+        input: Arguments,
         *,
         after: After = (),
         name: str | None = None,
@@ -217,7 +252,7 @@ class Flow:
         **options: Unpack[SubmitOptions],
     ) -> Member[Any]: ...
 
-    def add(
+    def add(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users

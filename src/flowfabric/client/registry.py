@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 from uuid import UUID
 
 from flowfabric.client.cron import Cron, Every, timing_of
@@ -19,6 +19,9 @@ from flowfabric.handlers.key_functions import lock_name
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.util.arguments import refusal, require, require_known
 from flowfabric.util.constants import DEFAULT_LANE
+
+if TYPE_CHECKING:
+    from flowfabric._typing import AsyncHandler, RegisteredHandler
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -133,10 +136,10 @@ class Registration(Protocol):
     """The decorator that ``FlowFabric.handler(...)`` returns when it is called with options."""
 
     @overload
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Handler[P, R]: ...
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncHandler[P, R]: ...
 
     @overload
-    def __call__(self, function: Callable[P, R], /) -> Handler[P, R]: ...
+    def __call__(self, function: Callable[P, R], /) -> RegisteredHandler[P, R, R]: ...
 
 
 class Registering:
@@ -157,10 +160,10 @@ class HandlerRegistry(Registering, Carrier):
         self.handlers: dict[str, Handler[..., Any]] = {} if handlers is None else handlers
 
     @overload
-    def handler(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Handler[P, R]: ...
+    def handler(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncHandler[P, R]: ...
 
     @overload
-    def handler(self, function: Callable[P, R], /) -> Handler[P, R]: ...
+    def handler(self, function: Callable[P, R], /) -> RegisteredHandler[P, R, R]: ...
 
     @overload
     def handler(self, /, **options: Unpack[HandlerOptions]) -> Registration: ...

@@ -19,6 +19,7 @@ from flowfabric.engine.transactions import InlineEngine
 from flowfabric.handlers import unbound
 
 if TYPE_CHECKING:
+    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.contracts.signals import DeliverSignalResult
     from flowfabric.engine.codecs import Codecs
     from flowfabric.engine.interface import AnyEngine
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Borrowed
 
 R = TypeVar("R")
+In = TypeVar("In")
 
 
 class AsyncConnection(Protocol):
@@ -134,13 +136,28 @@ class Transaction:
 
     @overload
     async def submit(
-        self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]
+        self, handler: NeedsNoInput[R], input: None = None, **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    async def submit(
+        self, handler: TakesTaskAndInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    async def submit(
+        self, handler: TakesInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    async def submit(
+        self, handler: Handler[..., R], input: Arguments, **options: Unpack[SubmitOptions]
     ) -> Run[R]: ...
 
     @overload
     async def submit(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Run[Any]: ...
 
-    async def submit(
+    async def submit(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
@@ -165,7 +182,17 @@ class Transaction:
 
     @overload
     async def submit_many(
-        self, handler: Handler[..., R], inputs: Sequence[Any], **options: Unpack[SubmitOptions]
+        self, handler: TakesTaskAndInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    async def submit_many(
+        self, handler: TakesInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    async def submit_many(
+        self, handler: Handler[..., R], inputs: Sequence[Arguments | None], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
     @overload
@@ -173,7 +200,7 @@ class Transaction:
         self, handler: str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]: ...
 
-    async def submit_many(
+    async def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
         """Submit one execution per input, atomically; see ``submit``.
@@ -227,12 +254,29 @@ class SyncTransaction:
         self._core = inside
 
     @overload
-    def submit(self, handler: Target[R], input: Any = None, **options: Unpack[SubmitOptions]) -> Run[R]: ...
+    def submit(
+        self, handler: NeedsNoInput[R], input: None = None, **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    def submit(
+        self, handler: TakesTaskAndInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    def submit(
+        self, handler: TakesInput[In, R], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
+
+    @overload
+    def submit(
+        self, handler: Handler[..., R], input: Arguments, **options: Unpack[SubmitOptions]
+    ) -> Run[R]: ...
 
     @overload
     def submit(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Run[Any]: ...
 
-    def submit(
+    def submit(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
@@ -243,7 +287,17 @@ class SyncTransaction:
 
     @overload
     def submit_many(
-        self, handler: Handler[..., R], inputs: Sequence[Any], **options: Unpack[SubmitOptions]
+        self, handler: TakesTaskAndInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    def submit_many(
+        self, handler: TakesInput[In, R], inputs: Sequence[Input[In]], **options: Unpack[SubmitOptions]
+    ) -> list[Run[R]]: ...
+
+    @overload
+    def submit_many(
+        self, handler: Handler[..., R], inputs: Sequence[Arguments | None], **options: Unpack[SubmitOptions]
     ) -> list[Run[R]]: ...
 
     @overload
@@ -251,7 +305,7 @@ class SyncTransaction:
         self, handler: str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]: ...
 
-    def submit_many(
+    def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
         """Submit one execution per input, atomically; see ``Transaction.submit_many``."""

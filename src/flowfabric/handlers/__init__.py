@@ -188,6 +188,8 @@ class Handler(Generic[P, R]):
     if TYPE_CHECKING:
         bind = _BindMethod()
 
+        def _signature(self) -> Callable[P, object]: ...
+
         def _result(self) -> R: ...
 
     else:

@@ -19,16 +19,21 @@ class StepKwargs(TypedDict, total=False):
     process: bool
 
 
-class SignalKwargs(TypedDict, total=False):
-    """The keyword arguments of ``Task.wait_for_signal``."""
+class WaitKwargs(TypedDict, total=False):
+    """The keyword arguments of ``Task.wait_for_signal`` that do not affect the type of its result."""
 
     timeout: timedelta | float | None
-    payload_type: Any
     waitpoint: PublishedWaitpoint | None
     reason: SuspensionReasonCode
     question: str
     choices: Mapping[str, Any] | Iterable[str] | None
     schema: Mapping[str, Any] | None
+
+
+class SignalKwargs(WaitKwargs, total=False):
+    """The keyword arguments of ``Task.wait_for_signal``."""
+
+    payload_type: Any
 
 
 class ApprovalKwargs(TypedDict, total=False):

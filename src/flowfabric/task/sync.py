@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.client.sync.children import blocking_run
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
@@ -26,23 +26,39 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from datetime import timedelta
 
+    from flowfabric._typing import (
+        Arguments,
+        Gathered,
+        Input,
+        NeedsNoInput,
+        TakesInput,
+        TakesTaskAndInput,
+        ThreadRunner,
+    )
     from flowfabric.client.approvals import Decision
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.client.sync.runs import Run
     from flowfabric.contracts.suspensions import FreshWaitpoint, UsePendingWaitpoint
-    from flowfabric.handlers import Target
+    from flowfabric.handlers import Handler, Target
     from flowfabric.task.options import (
         ApprovalKwargs,
         LinkKwargs,
         SignalKwargs,
         StepKwargs,
         SuspendKwargs,
+        WaitKwargs,
         WaitpointKwargs,
     )
     from flowfabric.task.task import Task
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T1 = TypeVar("T1")
+T2 = TypeVar("T2")
+T3 = TypeVar("T3")
+T4 = TypeVar("T4")
+T5 = TypeVar("T5")
+In = TypeVar("In")
 
 MAP_THREADS: Final = 64
 
@@ -59,6 +75,11 @@ class SyncTask(Claimed):
         """Wrap ``task``. ``loop`` is ignored, and accepted only for backward compatibility."""
         vars(self).update(vars(task))
         self._task = task
+
+    @overload
+    def step(
+        self, name: str, runner: ThreadRunner, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
 
     @overload
     def step(
@@ -97,6 +118,133 @@ class SyncTask(Claimed):
         """
         self._runtime.block_on(self._task.on_rollback(name, function, *args, **kwargs))
 
+    @overload
+    def gather(
+        self, first: Callable[[], T] = ..., /, *, return_exceptions: Literal[False] = False
+    ) -> list[T]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2, T3]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        fourth: Callable[[], T4],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2, T3, T4]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        fourth: Callable[[], T4],
+        fifth: Callable[[], T5],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2, T3, T4, T5]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T],
+        second: Callable[[], T],
+        third: Callable[[], T],
+        fourth: Callable[[], T],
+        fifth: Callable[[], T],
+        sixth: Callable[[], T],
+        /,
+        *branches: Callable[[], T],
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    def gather(
+        self, first: Callable[[], T] = ..., /, *, return_exceptions: bool
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    def gather(
+        self, first: Callable[[], T1], second: Callable[[], T2], /, *, return_exceptions: bool
+    ) -> Gathered[T1 | BaseException, T2 | BaseException]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        /,
+        *,
+        return_exceptions: bool,
+    ) -> Gathered[T1 | BaseException, T2 | BaseException, T3 | BaseException]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        fourth: Callable[[], T4],
+        /,
+        *,
+        return_exceptions: bool,
+    ) -> Gathered[T1 | BaseException, T2 | BaseException, T3 | BaseException, T4 | BaseException]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        fourth: Callable[[], T4],
+        fifth: Callable[[], T5],
+        /,
+        *,
+        return_exceptions: bool,
+    ) -> Gathered[
+        T1 | BaseException, T2 | BaseException, T3 | BaseException, T4 | BaseException, T5 | BaseException
+    ]: ...
+
+    @overload
+    def gather(
+        self,
+        first: Callable[[], T],
+        second: Callable[[], T],
+        third: Callable[[], T],
+        fourth: Callable[[], T],
+        fifth: Callable[[], T],
+        sixth: Callable[[], T],
+        /,
+        *branches: Callable[[], T],
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
     def gather(self, *branches: Callable[[], Any], return_exceptions: bool = False) -> list[Any]:
         """Run functions concurrently and return all results; see ``Task.gather``.
 
@@ -106,7 +254,52 @@ class SyncTask(Claimed):
             self._task.gather(*_in_threads(branches), return_exceptions=return_exceptions)
         )
 
-    def race(self, *branches: Callable[[], T]) -> T:
+    @overload
+    def race(self, first: Callable[[], T], /) -> T: ...
+
+    @overload
+    def race(self, first: Callable[[], T1], second: Callable[[], T2], /) -> T1 | T2: ...
+
+    @overload
+    def race(
+        self, first: Callable[[], T1], second: Callable[[], T2], third: Callable[[], T3], /
+    ) -> T1 | T2 | T3: ...
+
+    @overload
+    def race(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        fourth: Callable[[], T4],
+        /,
+    ) -> T1 | T2 | T3 | T4: ...
+
+    @overload
+    def race(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        fourth: Callable[[], T4],
+        fifth: Callable[[], T5],
+        /,
+    ) -> T1 | T2 | T3 | T4 | T5: ...
+
+    @overload
+    def race(
+        self,
+        first: Callable[[], T],
+        second: Callable[[], T],
+        third: Callable[[], T],
+        fourth: Callable[[], T],
+        fifth: Callable[[], T],
+        sixth: Callable[[], T],
+        /,
+        *branches: Callable[[], T],
+    ) -> T: ...
+
+    def race(self, *branches: Callable[[], Any]) -> Any:
         """Run functions concurrently and return the first successful result; see ``Task.race``.
 
         Threads cannot be cancelled, so a losing branch keeps running until its next step or wait.
@@ -117,7 +310,117 @@ class SyncTask(Claimed):
         """Run functions concurrently and return ``k`` successful results; see ``Task.quorum``."""
         return self._runtime.block_on(self._task.quorum(k, _in_threads(branches)))
 
+    @overload
     def map(
+        self,
+        function_or_handler: TakesTaskAndInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: TakesInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: Handler[..., T],
+        items: Iterable[Arguments | None],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: Callable[[In], Coroutine[Any, Any, T]],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: Callable[[In], T],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: TakesTaskAndInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: TakesInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: Handler[..., T],
+        items: Iterable[Arguments | None],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: Callable[[In], Coroutine[Any, Any, T]],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: Callable[[In], T],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    def map(
+        self,
+        function_or_handler: str,
+        items: Iterable[Any],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]: ...
+
+    def map(  # type: ignore[misc]
         self,
         function_or_handler: Callable[..., Any] | str,
         items: Iterable[Any],
@@ -145,6 +448,16 @@ class SyncTask(Claimed):
                 invoke=run_branch_in_thread,
             )
         )
+
+    @overload
+    def wait_for_signal(
+        self, name: str, *, payload_type: type[T], **options: Unpack[WaitKwargs]
+    ) -> ReceivedSignal[T]: ...
+
+    @overload
+    def wait_for_signal(
+        self, name: str, *, payload_type: Any = Any, **options: Unpack[WaitKwargs]
+    ) -> ReceivedSignal[Any]: ...
 
     def wait_for_signal(self, name: str, **options: Unpack[SignalKwargs]) -> ReceivedSignal:
         """Wait for a signal with the given name; see ``Task.wait_for_signal``."""
@@ -240,12 +553,23 @@ class SyncTask(Claimed):
         return self._runtime.block_on(self._task.report_usage(budget, *others, **amounts))
 
     @overload
-    def call(self, handler: Target[T], input: Any = None, **options: Unpack[SubmitOptions]) -> T: ...
+    def call(self, handler: NeedsNoInput[T], input: None = None, **options: Unpack[SubmitOptions]) -> T: ...
+
+    @overload
+    def call(
+        self, handler: TakesTaskAndInput[In, T], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> T: ...
+
+    @overload
+    def call(self, handler: TakesInput[In, T], input: Input[In], **options: Unpack[SubmitOptions]) -> T: ...
+
+    @overload
+    def call(self, handler: Handler[..., T], input: Arguments, **options: Unpack[SubmitOptions]) -> T: ...
 
     @overload
     def call(self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Any: ...
 
-    def call(
+    def call(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
@@ -257,8 +581,38 @@ class SyncTask(Claimed):
     @overload
     def submit(
         self,
-        handler: Target[T],
-        input: Any = None,
+        handler: NeedsNoInput[T],
+        input: None = None,
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[T]: ...
+
+    @overload
+    def submit(
+        self,
+        handler: TakesTaskAndInput[In, T],
+        input: Input[In],
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[T]: ...
+
+    @overload
+    def submit(
+        self,
+        handler: TakesInput[In, T],
+        input: Input[In],
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Run[T]: ...
+
+    @overload
+    def submit(
+        self,
+        handler: Handler[..., T],
+        input: Arguments,
         *,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
@@ -269,7 +623,7 @@ class SyncTask(Claimed):
         self, handler: str, input: Any = None, *, detach: bool = False, **options: Unpack[SubmitOptions]
     ) -> Run[Any]: ...
 
-    def submit(
+    def submit(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
@@ -284,6 +638,12 @@ class SyncTask(Claimed):
     def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """Return the signals that resumed this attempt; see ``Task.resume_signals``."""
         return self._runtime.block_on(self._task.resume_signals())
+
+    @overload
+    def inputs(self, expected: type[T]) -> dict[str, T]: ...
+
+    @overload
+    def inputs(self, expected: Any = Any) -> dict[str, Any]: ...
 
     def inputs(self, expected: Any = Any) -> dict[str, Any]:
         """Return the results of the executions that this one depends on in its flow; see ``Task.inputs``."""

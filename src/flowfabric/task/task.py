@@ -56,13 +56,28 @@ from flowfabric.task.reservation import Reservation
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
+    from flowfabric._typing import (
+        Arguments,
+        Gathered,
+        Input,
+        NeedsNoInput,
+        TakesInput,
+        TakesTaskAndInput,
+        ThreadRunner,
+    )
     from flowfabric.client.runs import Run
     from flowfabric.client.submissions import SubmitOptions
-    from flowfabric.handlers import Target
-    from flowfabric.task.options import ApprovalKwargs
+    from flowfabric.handlers import Handler, Target
+    from flowfabric.task.options import ApprovalKwargs, WaitKwargs
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T1 = TypeVar("T1")
+T2 = TypeVar("T2")
+T3 = TypeVar("T3")
+T4 = TypeVar("T4")
+T5 = TypeVar("T5")
+In = TypeVar("In")
 
 
 class Task(Claimed):
@@ -72,6 +87,11 @@ class Task(Claimed):
     """
 
     _is_async = True
+
+    @overload
+    def step(
+        self, name: str, runner: ThreadRunner, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
 
     @overload
     def step(
@@ -169,10 +189,120 @@ class Task(Claimed):
         )
 
     @overload
-    async def gather(self, *branches: Awaitable[T], return_exceptions: Literal[False] = False) -> list[T]: ...
+    async def gather(
+        self, first: Awaitable[T] = ..., /, *, return_exceptions: Literal[False] = False
+    ) -> list[T]: ...
 
     @overload
-    async def gather(self, *branches: Awaitable[T], return_exceptions: bool) -> list[T | BaseException]: ...
+    async def gather(
+        self, first: Awaitable[T1], second: Awaitable[T2], /, *, return_exceptions: Literal[False] = False
+    ) -> Gathered[T1, T2]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2, T3]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        fourth: Awaitable[T4],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2, T3, T4]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        fourth: Awaitable[T4],
+        fifth: Awaitable[T5],
+        /,
+        *,
+        return_exceptions: Literal[False] = False,
+    ) -> Gathered[T1, T2, T3, T4, T5]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T],
+        second: Awaitable[T],
+        third: Awaitable[T],
+        fourth: Awaitable[T],
+        fifth: Awaitable[T],
+        sixth: Awaitable[T],
+        /,
+        *branches: Awaitable[T],
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    async def gather(
+        self, first: Awaitable[T] = ..., /, *, return_exceptions: bool
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    async def gather(
+        self, first: Awaitable[T1], second: Awaitable[T2], /, *, return_exceptions: bool
+    ) -> Gathered[T1 | BaseException, T2 | BaseException]: ...
+
+    @overload
+    async def gather(
+        self, first: Awaitable[T1], second: Awaitable[T2], third: Awaitable[T3], /, *, return_exceptions: bool
+    ) -> Gathered[T1 | BaseException, T2 | BaseException, T3 | BaseException]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        fourth: Awaitable[T4],
+        /,
+        *,
+        return_exceptions: bool,
+    ) -> Gathered[T1 | BaseException, T2 | BaseException, T3 | BaseException, T4 | BaseException]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        fourth: Awaitable[T4],
+        fifth: Awaitable[T5],
+        /,
+        *,
+        return_exceptions: bool,
+    ) -> Gathered[
+        T1 | BaseException, T2 | BaseException, T3 | BaseException, T4 | BaseException, T5 | BaseException
+    ]: ...
+
+    @overload
+    async def gather(
+        self,
+        first: Awaitable[T],
+        second: Awaitable[T],
+        third: Awaitable[T],
+        fourth: Awaitable[T],
+        fifth: Awaitable[T],
+        sixth: Awaitable[T],
+        /,
+        *branches: Awaitable[T],
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
 
     async def gather(self, *branches: Awaitable[Any], return_exceptions: bool = False) -> list[Any]:
         """Run coroutines concurrently and return their results in argument order.
@@ -186,7 +316,47 @@ class Task(Claimed):
         """
         return await groups.gather(self._runtime, branches, return_exceptions=return_exceptions)
 
-    async def race(self, *branches: Awaitable[T]) -> T:
+    @overload
+    async def race(self, first: Awaitable[T], /) -> T: ...
+
+    @overload
+    async def race(self, first: Awaitable[T1], second: Awaitable[T2], /) -> T1 | T2: ...
+
+    @overload
+    async def race(
+        self, first: Awaitable[T1], second: Awaitable[T2], third: Awaitable[T3], /
+    ) -> T1 | T2 | T3: ...
+
+    @overload
+    async def race(
+        self, first: Awaitable[T1], second: Awaitable[T2], third: Awaitable[T3], fourth: Awaitable[T4], /
+    ) -> T1 | T2 | T3 | T4: ...
+
+    @overload
+    async def race(
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        fourth: Awaitable[T4],
+        fifth: Awaitable[T5],
+        /,
+    ) -> T1 | T2 | T3 | T4 | T5: ...
+
+    @overload
+    async def race(
+        self,
+        first: Awaitable[T],
+        second: Awaitable[T],
+        third: Awaitable[T],
+        fourth: Awaitable[T],
+        fifth: Awaitable[T],
+        sixth: Awaitable[T],
+        /,
+        *branches: Awaitable[T],
+    ) -> T: ...
+
+    async def race(self, *branches: Awaitable[Any]) -> Any:
         """Run coroutines concurrently and return the result of the first that succeeds.
 
         The winner is recorded. The losers and their children are cancelled, and their waits are closed.
@@ -194,8 +364,7 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: all branches failed.
         """
-        winner: T = (await groups.quorum(self._runtime, "race", 1, branches))[0]
-        return winner
+        return (await groups.quorum(self._runtime, "race", 1, branches))[0]
 
     async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:
         """Run a ``race`` with ``k`` winners, and return their results in the order of ``branches``.
@@ -205,7 +374,117 @@ class Task(Claimed):
         """
         return await groups.quorum(self._runtime, "quorum", k, groups.in_order(branches, "branches"))
 
+    @overload
     async def map(
+        self,
+        function_or_handler: TakesTaskAndInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: TakesInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: Handler[..., T],
+        items: Iterable[Arguments | None],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: Callable[[In], Awaitable[T]],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: Callable[[In], T],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: TakesTaskAndInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: TakesInput[In, T],
+        items: Iterable[Input[In]],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: Handler[..., T],
+        items: Iterable[Arguments | None],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: Callable[[In], Awaitable[T]],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: Callable[[In], T],
+        items: Iterable[In],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool,
+    ) -> list[T | BaseException]: ...
+
+    @overload
+    async def map(
+        self,
+        function_or_handler: str,
+        items: Iterable[Any],
+        *,
+        concurrency: int | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]: ...
+
+    async def map(  # type: ignore[misc]
         self,
         function_or_handler: Callable[..., Any] | str,
         items: Iterable[Any],
@@ -230,6 +509,16 @@ class Task(Claimed):
             concurrency=concurrency,
             return_exceptions=return_exceptions,
         )
+
+    @overload
+    async def wait_for_signal(
+        self, name: str, *, payload_type: type[T], **options: Unpack[WaitKwargs]
+    ) -> ReceivedSignal[T]: ...
+
+    @overload
+    async def wait_for_signal(
+        self, name: str, *, payload_type: Any = Any, **options: Unpack[WaitKwargs]
+    ) -> ReceivedSignal[Any]: ...
 
     async def wait_for_signal(
         self,
@@ -588,7 +877,22 @@ class Task(Claimed):
 
     @overload
     def call(
-        self, handler: Target[T], input: Any = None, **options: Unpack[SubmitOptions]
+        self, handler: NeedsNoInput[T], input: None = None, **options: Unpack[SubmitOptions]
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def call(
+        self, handler: TakesTaskAndInput[In, T], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def call(
+        self, handler: TakesInput[In, T], input: Input[In], **options: Unpack[SubmitOptions]
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def call(
+        self, handler: Handler[..., T], input: Arguments, **options: Unpack[SubmitOptions]
     ) -> Coroutine[Any, Any, T]: ...
 
     @overload
@@ -596,7 +900,7 @@ class Task(Claimed):
         self, handler: str, input: Any = None, **options: Unpack[SubmitOptions]
     ) -> Coroutine[Any, Any, Any]: ...
 
-    def call(
+    def call(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
@@ -622,8 +926,38 @@ class Task(Claimed):
     @overload
     def submit(
         self,
-        handler: Target[T],
-        input: Any = None,
+        handler: NeedsNoInput[T],
+        input: None = None,
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Coroutine[Any, Any, Run[T]]: ...
+
+    @overload
+    def submit(
+        self,
+        handler: TakesTaskAndInput[In, T],
+        input: Input[In],
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Coroutine[Any, Any, Run[T]]: ...
+
+    @overload
+    def submit(
+        self,
+        handler: TakesInput[In, T],
+        input: Input[In],
+        *,
+        detach: bool = False,
+        **options: Unpack[SubmitOptions],
+    ) -> Coroutine[Any, Any, Run[T]]: ...
+
+    @overload
+    def submit(
+        self,
+        handler: Handler[..., T],
+        input: Arguments,
         *,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
@@ -634,7 +968,7 @@ class Task(Claimed):
         self, handler: str, input: Any = None, *, detach: bool = False, **options: Unpack[SubmitOptions]
     ) -> Coroutine[Any, Any, Run[Any]]: ...
 
-    def submit(
+    def submit(  # type: ignore[misc]
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
@@ -661,6 +995,12 @@ class Task(Claimed):
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:
         """Return the signals that resumed this attempt, or an empty tuple if no signal resumed it."""
         return await readings.resume_signals(self._runtime)
+
+    @overload
+    async def inputs(self, expected: type[T]) -> dict[str, T]: ...
+
+    @overload
+    async def inputs(self, expected: Any = Any) -> dict[str, Any]: ...
 
     async def inputs(self, expected: Any = Any) -> dict[str, Any]:
         """Return the results of the executions that this execution depends on in its flow.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
 
@@ -24,7 +24,14 @@ from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from flowfabric.contracts.journal import JournalEntry
+
+    # The default keeps a bare `ReceivedSignal` valid. `typing.TypeVar` takes one only from Python 3.13.
+    Payload = typing_extensions.TypeVar("Payload", default=Any)
+else:
+    Payload = TypeVar("Payload")
 
 WAIT_ORDINAL_STRIDE: Final = 1 << 18
 """The amount added to the numeric part (the ordinal) of a wait's journal key when the wait is restarted.
@@ -39,11 +46,11 @@ class SignalTimeout(TimeoutError):
     """The awaited signal or approval did not arrive in time."""
 
 
-class ReceivedSignal(msgspec.Struct, frozen=True, kw_only=True):
+class ReceivedSignal(msgspec.Struct, Generic[Payload], frozen=True, kw_only=True):
     """A signal returned by ``Task.wait_for_signal``."""
 
     name: str
-    payload: Any
+    payload: Payload
     source_type: str
     source_identity: str
     signal_id: str

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from flowfabric import errors, sync
 from flowfabric.client.sync.portal import Each
@@ -14,11 +14,14 @@ from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.testing.simulation.runner import Simulation, Stuck
 
 if TYPE_CHECKING:
+    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.app import FlowFabric
     from flowfabric.contracts.base import Command
-    from flowfabric.handlers import Target
+    from flowfabric.handlers import Handler, Target
 
 # ruff: noqa: SLF001 - this module is part of the simulation
+
+In = TypeVar("In")
 
 UNDISTURBED: Final = "undisturbed"
 
@@ -39,7 +42,55 @@ class Crash:
 @overload
 def crash_at_each_step(
     ff: FlowFabric,
-    handler: Target[Any] | str,
+    handler: NeedsNoInput[Any],
+    input: None = None,
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> AsyncIterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: FlowFabric,
+    handler: TakesTaskAndInput[In, Any],
+    input: Input[In],
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> AsyncIterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: FlowFabric,
+    handler: TakesInput[In, Any],
+    input: Input[In],
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> AsyncIterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: FlowFabric,
+    handler: Handler[..., Any],
+    input: Arguments,
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> AsyncIterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: FlowFabric,
+    handler: str,
     input: Any = None,
     *,
     answers: Mapping[str, Any] | None = None,
@@ -51,7 +102,55 @@ def crash_at_each_step(
 @overload
 def crash_at_each_step(
     ff: sync.FlowFabric,
-    handler: Target[Any] | str,
+    handler: NeedsNoInput[Any],
+    input: None = None,
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> Iterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: sync.FlowFabric,
+    handler: TakesTaskAndInput[In, Any],
+    input: Input[In],
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> Iterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: sync.FlowFabric,
+    handler: TakesInput[In, Any],
+    input: Input[In],
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> Iterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: sync.FlowFabric,
+    handler: Handler[..., Any],
+    input: Arguments,
+    *,
+    answers: Mapping[str, Any] | None = None,
+    now: datetime | None = None,
+    url: str = ...,
+) -> Iterator[Crash]: ...
+
+
+@overload
+def crash_at_each_step(
+    ff: sync.FlowFabric,
+    handler: str,
     input: Any = None,
     *,
     answers: Mapping[str, Any] | None = None,
@@ -60,7 +159,7 @@ def crash_at_each_step(
 ) -> Iterator[Crash]: ...
 
 
-def crash_at_each_step(
+def crash_at_each_step(  # type: ignore[misc]
     ff: FlowFabric | sync.FlowFabric,
     handler: Target[Any] | str,
     input: Any = None,  # noqa: A002 - the name that users know from `submit`
