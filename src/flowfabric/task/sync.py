@@ -299,7 +299,7 @@ class SyncTask(Claimed):
         *branches: Callable[[], T],
     ) -> T: ...
 
-    def race(self, *branches: Callable[[], Any]) -> Any:
+    def race(self, *branches: Callable[[], T]) -> T:
         """Run functions concurrently and return the first successful result; see ``Task.race``.
 
         Threads cannot be cancelled, so a losing branch keeps running until its next step or wait.

@@ -356,7 +356,7 @@ class Task(Claimed):
         *branches: Awaitable[T],
     ) -> T: ...
 
-    async def race(self, *branches: Awaitable[Any]) -> Any:
+    async def race(self, *branches: Awaitable[T]) -> T:
         """Run coroutines concurrently and return the result of the first that succeeds.
 
         The winner is recorded. The losers and their children are cancelled, and their waits are closed.
@@ -364,7 +364,8 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: all branches failed.
         """
-        return (await groups.quorum(self._runtime, "race", 1, branches))[0]
+        winner: T = (await groups.quorum(self._runtime, "race", 1, branches))[0]
+        return winner
 
     async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:
         """Run a ``race`` with ``k`` winners, and return their results in the order of ``branches``.
