@@ -13,6 +13,7 @@ from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
+    Never,
     ParamSpec,
     Self,
     TypeVar,
@@ -47,7 +48,7 @@ from flowfabric.handlers.carried import CarriedVariables, Carry
 from flowfabric.handlers.dependencies import app_dependencies
 from flowfabric.settings import DEFAULT_URL, empty_setting_error, variable
 from flowfabric.util import constants
-from flowfabric.util.arguments import milliseconds, refusal, require
+from flowfabric.util.arguments import milliseconds, refusal, require, require_one_input
 
 if TYPE_CHECKING:
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
@@ -308,6 +309,7 @@ class FlowFabric(HandlerRegistry):
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
+        *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution, and return its ``Run``.
@@ -319,6 +321,7 @@ class FlowFabric(HandlerRegistry):
                 kind. For a kind that this app has no handler for, the input schema and options come from
                 the declaration that workers published.
             input: the handler's input: any JSON-serialisable value, or bytes.
+            *extra: refused; pass several arguments with ``handler.bind(...)``.
             **options: see ``SubmitOptions``.
 
         Raises:
@@ -326,6 +329,7 @@ class FlowFabric(HandlerRegistry):
             InvalidInput: the input or an option is invalid; nothing was submitted.
             Unencodable: the input cannot be serialised; nothing was submitted.
         """
+        require_one_input(extra)
         engine = self.engine
         handler, value = unbound(handler, input)
         if (calls := handler_calls()) is not None:

@@ -17,7 +17,7 @@ import logging
 import signal
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
 from flowfabric.client.registry import HandlerRegistry
@@ -27,6 +27,7 @@ from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.client.sync.schedules import Schedule
 from flowfabric.client.transactions import SyncTransaction
 from flowfabric.errors import FlowFabricError, UnusableConnection
+from flowfabric.util.arguments import require_one_input
 from flowfabric.worker.shutdown import SIGNALS
 
 if TYPE_CHECKING:
@@ -218,9 +219,11 @@ class FlowFabric(HandlerRegistry):
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
+        *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``flowfabric.FlowFabric.submit``."""
+        require_one_input(extra)
         run = self._portal.call_journalled(lambda: self._app.submit(handler, input, **options))
         return Run(self._portal, run)
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import Flow, FlowFabric, RunFailed, SyncTask, Task
+from flowfabric import Flow, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.client.sync.portal import Portal
 from flowfabric.worker import watchdog
 
@@ -63,6 +63,28 @@ async def test_a_step_without_a_name_or_a_function(ff, is_sync, method, argument
 async def test_arguments_by_name_in_a_submission(ff):
     with pytest.raises(TypeError, match=r"no option 'a'.*handler\.bind"):
         await ff.submit(ff.handler(add), a=1)
+
+
+async def test_several_inputs_in_a_submission(ff):
+    handler = ff.handler(add)
+    with pytest.raises(TypeError, match=r"one input, but got 2.*handler\.bind"):
+        await ff.submit(handler, 1, 2)
+    with pytest.raises(TypeError, match=r"handler\.bind"):
+        Flow("sums").add(handler, 1, 2)
+    with pytest.raises(TypeError, match=r"handler\.bind"):
+        sync.FlowFabric("memory://").submit(handler, 1, 2)
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+@pytest.mark.parametrize("method", ["call", "submit"])
+async def test_several_inputs_for_a_child(ff, is_sync, method):
+    async def parent(task: Task):
+        await getattr(task, method)("add", 1, 2)
+
+    def parent_in_thread(task: SyncTask):
+        getattr(task, method)("add", 1, 2)
+
+    assert "handler.bind" in await failure_of(ff, parent_in_thread if is_sync else parent)
 
 
 async def test_a_result_that_no_worker_produces(ff):

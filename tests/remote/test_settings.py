@@ -52,7 +52,9 @@ def test_a_malformed_token_is_refused_as_an_invalid_setting(token: str) -> None:
     ],
 )
 def test_a_malformed_url_is_refused_as_an_invalid_setting(url: str, rule: str) -> None:
-    with pytest.raises(errors.InvalidInput, match=f"url is not valid: expected {rule.partition('; ')[0]}") as refused:
+    with pytest.raises(
+        errors.InvalidInput, match=f"url is not valid: expected {rule.partition('; ')[0]}"
+    ) as refused:
         HttpEngine(url)
     assert "secret" not in str(refused.value)
 

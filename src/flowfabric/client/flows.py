@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, TypeAlias, TypeVar, Unpack, overload
 
 import msgspec
 
@@ -68,7 +68,7 @@ from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, Ide
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.reruns.branches import waiting_for_others
-from flowfabric.util.arguments import refusal, require
+from flowfabric.util.arguments import refusal, require, require_one_input
 
 if TYPE_CHECKING:
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
@@ -257,7 +257,7 @@ class Flow:
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
-        *,
+        *extra: Never,
         after: After = (),
         name: str | None = None,
         **options: Unpack[SubmitOptions],
@@ -267,6 +267,7 @@ class Flow:
         Args:
             handler: a registered handler, a bound call, or the name of a kind that a worker handles.
             input: the handler's input: any JSON-serialisable value, or bytes.
+            *extra: refused; pass several arguments with ``handler.bind(...)``.
             after: the members that must succeed first. ``task.inputs()`` returns their results.
             name: the member's name in this flow. Defaults to its kind, with a number appended if another
                 member already has that name.
@@ -278,6 +279,7 @@ class Flow:
             InvalidInput: the value of an option is invalid.
             ValueError: the name is taken or empty, or ``after`` contains a member of another flow.
         """
+        require_one_input(extra)
         handler, value = unbound(handler, input)
         require_handler(handler)
         require_options(options)

@@ -43,6 +43,7 @@ from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
+    USE_BIND,
     amounts,
     delay_ms,
     instant_ms,
@@ -128,9 +129,6 @@ _RULES: Final[dict[str, tuple[type[Any], str]]] = {
     "execution_id": (str, "the id of an execution"),
     "creator": (str, "a name"),
 }
-
-
-USE_BIND: Final = "To pass several or named arguments to a handler, submit handler.bind(1, b=2)."
 
 
 def require_options(options: SubmitOptions) -> None:

@@ -10,13 +10,14 @@ The methods are async for an async connection, and blocking for a sync connectio
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Protocol, TypeVar, Unpack, overload
 
 from flowfabric.client.flows import Flow, FlowRun, require_flow
 from flowfabric.client.runs import Run, send_signal
 from flowfabric.client.submissions import Submissions, SubmitOptions, require_options_for_many, with_own_keys
 from flowfabric.engine.transactions import InlineEngine
 from flowfabric.handlers import unbound
+from flowfabric.util.arguments import require_one_input
 
 if TYPE_CHECKING:
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
@@ -161,6 +162,7 @@ class Transaction:
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
+        *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution, which exists once the transaction has committed.
@@ -168,6 +170,7 @@ class Transaction:
         Args:
             handler: a registered handler, a bound call, or the name of a kind that a worker handles.
             input: the handler's input: any JSON-serialisable value, or bytes.
+            *extra: refused; pass several arguments with ``handler.bind(...)``.
             **options: see ``SubmitOptions``.
 
         Raises:
@@ -178,6 +181,7 @@ class Transaction:
             UnusableConnection: the connection does not lead to the store's database.
             StoreError: the connection is unsuitable for the store, or the store failed.
         """
+        require_one_input(extra)
         return await self._core.submit_one(handler, input, options)
 
     @overload
@@ -280,9 +284,11 @@ class SyncTransaction:
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - the natural name for users
+        *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit one execution; see ``Transaction.submit``."""
+        require_one_input(extra)
         return _finish(self._core.submit_one(handler, input, options))
 
     @overload

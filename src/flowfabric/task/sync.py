@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.client.sync.children import blocking_run
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
@@ -21,6 +21,7 @@ from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.reservation import SyncReservation
+from flowfabric.util.arguments import require_one_input
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -573,9 +574,11 @@ class SyncTask(Claimed):
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
+        *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Any:
         """Run a handler as a child execution and return its result; see ``Task.call``."""
+        require_one_input(extra)
         return self._runtime.call_from_thread(lambda _: self._task.call(handler, input, **options))
 
     @overload
@@ -627,11 +630,12 @@ class SyncTask(Claimed):
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
-        *,
+        *extra: Never,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
         """Submit a child execution without waiting for it; see ``Task.submit``."""
+        require_one_input(extra)
         submit = functools.partial(self._task.submit, handler, input, detach=detach, **options)
         return self._runtime.call_from_thread(lambda _: blocking_run(submit(), self._runtime.block_on))
 

@@ -10,7 +10,7 @@ import copy
 import functools
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.client.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.client.links import make_link
@@ -52,6 +52,7 @@ from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import step_options
 from flowfabric.task.reservation import Reservation
+from flowfabric.util.arguments import require_one_input
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -905,6 +906,7 @@ class Task(Claimed):
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
+        *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Any]:
         """Run a handler as a child execution and return its result, without occupying a worker meanwhile.
@@ -915,6 +917,7 @@ class Task(Claimed):
         Args:
             handler: a handler, a bound call, or the kind of a handler that is defined in another program.
             input: the child's input.
+            *extra: refused; pass several arguments with ``handler.bind(...)``.
             **options: the options of ``FlowFabric.submit``, except ``idempotency_key`` and ``execution_id``.
 
         Raises:
@@ -922,6 +925,7 @@ class Task(Claimed):
             InvalidInput: the input or an option is invalid, or the children are too many or nested too
                 deeply.
         """
+        require_one_input(extra)
         return children.call_child(self._runtime, handler, input, options)
 
     @overload
@@ -973,7 +977,7 @@ class Task(Claimed):
         self,
         handler: Target[Any] | str,
         input: Any = None,  # noqa: A002 - `input` is the public parameter name
-        *,
+        *extra: Never,
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Run[Any]]:
@@ -984,6 +988,7 @@ class Task(Claimed):
         Args:
             handler: a handler, a bound call, or the kind of a handler that is defined in another program.
             input: the child's input.
+            *extra: refused; pass several arguments with ``handler.bind(...)``.
             detach: whether to make the new execution independent, so that it is not cancelled with this
                 execution and shares none of its budgets or limits.
             **options: the same options as for ``call``.
@@ -991,6 +996,7 @@ class Task(Claimed):
         Returns:
             The child's ``Run``, which is the same in every re-run. Its ``result()`` waits like ``call``.
         """
+        require_one_input(extra)
         return child_runs.submit_child(self._runtime, handler, input, options, detach=detach)
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:

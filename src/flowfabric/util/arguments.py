@@ -15,6 +15,7 @@ import msgspec
 from flowfabric.errors import InvalidInput, RuleForm
 from flowfabric.util.spelling import similar_names
 
+USE_BIND = "To pass several or named arguments to a handler, submit handler.bind(1, b=2)."
 SHOWN_CHARS = 64
 
 
@@ -119,6 +120,12 @@ def amounts(values: Mapping[str, int] | None, name: str) -> dict[str, int]:
         if type(amount) is not int:
             raise refusal(f"{name}[{dimension!r}]", amount, "a whole number")
     return dict(values)
+
+
+def require_one_input(extra: tuple[object, ...]) -> None:
+    """Reject the positional arguments that follow the input of a submission."""
+    if extra:
+        raise TypeError(f"A submission takes one input, but got {len(extra) + 1}. {USE_BIND}")
 
 
 def require_known(options: Collection[str], known: Collection[str], remedy: str = "") -> None:

@@ -130,6 +130,7 @@ def needs_transactions(**details: str) -> InvalidInput:
     return InvalidInput(
         "once(...) needs a transaction, but the connection is in AUTOCOMMIT mode. Give it a connection "
         "without that isolation level, the driver's autocommit=True, or sqlite3's isolation_level=None.",
+        rule_is="expectation",
         **details,
     )
 
