@@ -8,12 +8,14 @@ import os
 from pathlib import Path
 from typing import Annotated
 
+import stand_in
 import uvicorn
 from fastapi import Body, Depends, FastAPI, Request, Response
 from fastapi.responses import FileResponse
 from pydantic_ai import Agent
-from pydantic_ai.messages import ModelMessagesTypeAdapter
-from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.messages import ModelMessagesTypeAdapter, ToolReturn
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
 
 from flowfabric import FlowFabric, FlowFabricError, Run, Task
 from flowfabric.codec import Offload
@@ -21,39 +23,34 @@ from flowfabric.integrations.fastapi import error_response, event_stream, find_r
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, emit_tokens, run_agent
 
 
-async def scripted_model(messages, info):
-    """Imitate a model that calls a tool when the user names it."""
-    last = messages[-1].parts[-1]
-    if last.part_kind != "user-prompt":
-        answer = f"The tool says: {last.content[:40]}"
-    elif "refund" in last.content:
-        yield {0: DeltaToolCall("refund", json.dumps({"cents": 999}))}
-        return
-    elif "manual" in last.content:
-        yield {0: DeltaToolCall("read_manual", "{}")}
-        return
-    else:
-        answer = f"I remember {len(messages) - 1} messages. Ask for a refund, or for the manual."
-    for word in answer.split():
-        yield f"{word} "
+def choose_provider() -> OpenAIProvider:
+    if os.environ.get("OPENAI_API_KEY"):
+        return OpenAIProvider()
+    return OpenAIProvider(base_url=f"http://127.0.0.1:{stand_in.start().server_port}/v1", api_key="unused")
 
 
 ff = FlowFabric(codec=Offload("chat-blobs"))  # values above 256 KiB, such as a long history, become files
 agent = Agent(
-    FunctionModel(stream_function=scripted_model),  # or the name of a real model
+    OpenAIChatModel(os.environ.get("CHAT_MODEL", "gpt-5"), provider=choose_provider()),
     name="support",
+    model_settings={"max_tokens": 2_000},
     capabilities=[FlowFabricDurability(event_stream_handler=emit_tokens)],
 )
 
 
 @agent.tool_plain(requires_approval=True)
 async def refund(cents: int) -> str:
+    """Refund the customer's last order."""
     return f"{cents} cents are refunded."
 
 
 @agent.tool_plain
-async def read_manual() -> str:
-    return "Unplug the lamp. " * 70_000  # more than 1 MiB
+async def read_manual() -> ToolReturn:
+    """Read the beginning of the lamp's manual."""
+    manual = "Unplug the lamp. " * 70_000  # more than 1 MiB
+    return ToolReturn(
+        manual[:1_000], metadata=manual
+    )  # the history keeps the source; the model does not get it
 
 
 @ff.on_start
@@ -63,9 +60,11 @@ async def declare() -> None:
 
 @ff.handler(lock=lambda chat, text: f"chat/{chat}", budgets=["chat"])
 async def turn(task: Task, chat: str, text: str) -> str:
-    history = ModelMessagesTypeAdapter.validate_json(await task.state(bytes) or b"[]")
+    stored = await task.state(bytes) or b"[]"
+    history = ModelMessagesTypeAdapter.validate_json(stored)
+    estimate = (len(stored) + len(text)) // 3 + 4_000  # every request sends the history again
     result = await run_agent(
-        task, agent, text, message_history=history, reserve_tokens=4_000, approval={"editable": True}
+        task, agent, text, message_history=history, reserve_tokens=estimate, approval={"editable": True}
     )
     await task.set_state(result.all_messages_json())
     return result.output

@@ -137,9 +137,9 @@ def test_the_import_streams_its_progress_to_the_end(store, start):
 @pytest.mark.subprocess
 @pytest.mark.server
 @pytest.mark.parametrize("store", STORES)
-def test_the_chat_streams_a_turn_and_remembers_it(store, start):
+def test_the_chat_without_a_key_streams_a_turn_and_remembers_it(store, start):
     port = free_port()
-    start("chat/demo.py", store, PORT=str(port))
+    start("chat/demo.py", store, PORT=str(port), OPENAI_API_KEY="")
     patient = httpx.HTTPTransport(retries=9)
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=patient, timeout=60) as browser:
         turn = browser.post("/chats/a", json={"text": "hello"}).json()
