@@ -50,7 +50,7 @@ def add_balances(payments: bytes) -> bytes:
 
 
 def read_rows(data: bytes) -> Iterable[list[str]]:
-    return csv.reader(io.StringIO(data.decode(), newline=""))
+    return csv.reader(io.StringIO(data.decode("utf-8-sig"), newline=""))
 
 
 def write_rows(rows: Iterable[tuple]) -> bytes:

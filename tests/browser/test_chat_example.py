@@ -29,7 +29,10 @@ async def chat_server(folder, port):
     """Run the example, and kill it at the end of the block."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("FF_")}
     process = await asyncio.create_subprocess_exec(
-        sys.executable, ROOT / "examples/chat/demo.py", cwd=folder, env=variables | {"PORT": str(port)}
+        sys.executable,
+        ROOT / "examples/chat/demo.py",
+        cwd=folder,
+        env=variables | {"PORT": str(port), "OPENAI_API_KEY": ""},
     )
     try:
         async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(retries=9)) as client:
