@@ -27,7 +27,7 @@ PUBLIC = {
     "flowfabric.integrations.sqlalchemy": Module(
         "SQLAlchemy: submitting in a session, and exactly-once steps", API
     ),
-    "flowfabric.integrations.django": Module("Django: the backend for tasks, and exactly-once steps", API),
+    "flowfabric.integrations.django": Module("Django: tasks, submissions and exactly-once steps", API),
     "flowfabric.integrations.httpx": Module("a durable HTTP client for any SDK", API),
     "flowfabric.integrations.httpx2": Module("the same client for SDKs that need HTTPX2", API),
     "flowfabric.integrations.pydantic_ai": Module("durable Pydantic AI agents", API),

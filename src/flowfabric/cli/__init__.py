@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric.cli.exits import run_guarded
 from flowfabric.cli.parser import parse_arguments
+from flowfabric.cli.project import Project, applied_project
 from flowfabric.cli.reference import render_cli_reference
 
 if TYPE_CHECKING:
@@ -23,19 +24,20 @@ if TYPE_CHECKING:
 __all__ = ["main", "render_cli_reference"]
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -> int:
     """Run a command line and return its exit code.
 
     Args:
         argv: the arguments after ``flowfabric``. Defaults to ``sys.argv[1:]``.
+        project: the project whose app the commands use by default.
     """
     loading = _loading_permanently if argv is None else nullcontext
     try:
         with loading():
-            arguments = parse_arguments(argv)
+            arguments = parse_arguments(argv, project)
     except SystemExit as stop:
         return int(stop.code or 0)
-    arguments.owns_process = argv is None
+    arguments.owns_process = argv is None if project is None else project.owns_process
     module, _, name = arguments.implementation.partition(":")
 
     def run_verb() -> int:
@@ -44,7 +46,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             from flowfabric.cli.settings import applied_settings
 
             verb = getattr(import_module(module), name)
-        with applied_settings(arguments):
+        with applied_project(arguments, project), applied_settings(arguments):
             if "key_choice" in arguments and arguments.key is not None:
                 from flowfabric.cli.run_keys import run_with_key
 

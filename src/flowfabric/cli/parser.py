@@ -13,6 +13,7 @@ from flowfabric.cli.base_parser import ActionParser, KeyChoice, Parser, RunParse
 from flowfabric.cli.exits import EXIT_CODES
 from flowfabric.cli.guides import COMMON_TASKS, EPILOGS, GuideFormatter
 from flowfabric.cli.options import given_options, misplaced_option
+from flowfabric.cli.project import Project, adapt_parser
 from flowfabric.contracts.options import Form, Subject, flags_of
 from flowfabric.util import constants
 
@@ -52,13 +53,15 @@ _SINCE: Final = (
 _NOTE: Final = "note to record in the operator log"
 
 
-def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
+def parse_arguments(argv: Sequence[str] | None, project: Project | None = None) -> argparse.Namespace:
     """Parse a command line. ``settings.applied_settings`` adds what other sources say.
 
     Raises:
         SystemExit: the command line is invalid, or asks for help or the version.
     """
     parser = build_parser()
+    if project is not None:
+        adapt_parser(parser, project)
     arguments = parser.parse_args(argv)
     if message := misplaced_option(arguments):
         parser.error(message)

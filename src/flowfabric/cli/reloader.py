@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli import main
 from flowfabric.cli.exits import REFUSED
+from flowfabric.util.django_support import load_django_project
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -121,6 +122,7 @@ def import_app_module(folder: Path, name: str) -> ModuleType | None:
     """
     sys.path.insert(0, str(folder))
     try:
+        load_django_project()
         return import_module(name)
     except Exception as error:  # noqa: BLE001 - a module may raise anything
         frame = error.__traceback__

@@ -31,6 +31,7 @@ from flowfabric.reruns.branches import active_branch, current_gate
 from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.future_sets import set_in_order
 from flowfabric.reruns.task_factory import BranchTaskFactory
+from flowfabric.util.django_support import call_and_close, refresh_shared_connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -320,6 +321,9 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
             begun.set()
             token = executor_caller.set((threading.get_ident(), caller))
             try:
+                if executor is None:
+                    return call_and_close(function, *args)
+                refresh_shared_connections(branch.run)
                 return function(*args)
             finally:
                 executor_caller.reset(token)

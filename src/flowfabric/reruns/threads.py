@@ -19,6 +19,7 @@ from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.contexts import Changes, ContextMirror
+from flowfabric.util.django_support import call_and_close, close_broken_connections, close_connections
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -154,6 +155,7 @@ class CallingThread:
         def call() -> Any:
             tokens = active_branch.set(branch), current_call.set(None)
             try:
+                close_broken_connections()
                 return function()
             finally:
                 active_branch.reset(tokens[0])
@@ -283,6 +285,7 @@ class HandlerThread:
     def _work(self) -> None:
         while job := self._jobs.get():
             job()
+        close_connections()
 
 
 def _start_thread(
@@ -293,7 +296,7 @@ def _start_thread(
     if shared is not None and not (shared.is_busy or shared.is_closed):
         finished, thread = shared.start(function, *args), shared.thread
     else:
-        job, finished = _job(contextvars.copy_context(), function, *args)
+        job, finished = _job(contextvars.copy_context(), call_and_close, function, *args)
         thread = threading.Thread(target=job, name=name, daemon=True)
         thread.start()
     if branch is not None:

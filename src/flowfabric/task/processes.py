@@ -33,6 +33,7 @@ from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
+from flowfabric.util import django_support
 
 if TYPE_CHECKING:
     from logging import LogRecord
@@ -138,7 +139,8 @@ class _Process:
         self._runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
-        self._process = context.Process(target=_serve, args=(self._far_end,), name="flowfabric", daemon=True)
+        arguments = self._far_end, django_support.is_django_ready()
+        self._process = context.Process(target=_serve, args=arguments, name="flowfabric", daemon=True)
         self._is_killed = False
 
     @property
@@ -226,7 +228,7 @@ def _kill_group(pid: int) -> None:
 # Code that runs in the pool process
 
 
-def _serve(pipe: Connection) -> None:
+def _serve(pipe: Connection, uses_django: bool) -> None:  # noqa: FBT001 - a process takes a tuple
     """Serve calls until the worker exits or sends an empty request."""
     if hasattr(os, "setsid"):
         # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
@@ -237,7 +239,7 @@ def _serve(pipe: Connection) -> None:
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
-            copy_context().run(_answer, pipe, request)
+            copy_context().run(_answer, pipe, request, uses_django=uses_django)
 
 
 def _end_with_worker() -> None:
@@ -250,7 +252,7 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _answer(pipe: Connection, request: bytes) -> None:
+def _answer(pipe: Connection, request: bytes, *, uses_django: bool) -> None:
     """Serve one call: report that it is starting, then send its log records and its outcome."""
     call_context = pipe.recv_bytes()
     with suppress(OSError):
@@ -267,6 +269,8 @@ def _answer(pipe: Connection, request: bytes) -> None:
     with ExitStack() as stack:
         try:
             try:
+                if uses_django:
+                    django_support.set_up_django()
                 # Load the function first, because its module may configure logging and tracing.
                 function = ForkingPickler.loads(request)
                 logs, in_trace, carried = ForkingPickler.loads(call_context)
@@ -276,8 +280,10 @@ def _answer(pipe: Connection, request: bytes) -> None:
             finally:
                 pipe.send(None)
             with logs.applied(send_record):
+                stack.callback(django_support.close_connections)
                 value = function()
                 if inspect.iscoroutine(value):
+                    stack.callback(django_support.close_async_connections)
                     value = asyncio.run(value)
             rule = "the result of a process must be picklable"
             outcome = _dumps((_usage(began_s), value, None), rule)

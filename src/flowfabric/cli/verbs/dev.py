@@ -123,7 +123,8 @@ def _locate(app: str) -> tuple[Path, str, str]:
 
 
 def _name_of_app(module: ModuleType, attribute: str) -> str:
-
+    if isinstance(getattr(module, attribute, None), HandlerRegistry):
+        return attribute
     apps = {
         id(value): name
         for name, value in vars(module).items()

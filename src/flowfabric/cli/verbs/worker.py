@@ -29,6 +29,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
+from flowfabric.util.django_support import load_django_project
 from flowfabric.worker.executor import THREAD_PREFIX, RunExecutor
 
 if TYPE_CHECKING:
@@ -85,6 +86,8 @@ def _exit_if_threads_hang(code: int) -> None:
 def load_app(name: str) -> FlowFabric:
     """Import the FlowFabric app named by ``module:attribute``, searching the current folder first.
 
+    In a Django project, Django is set up first, and the handlers of the installed apps are imported.
+
     Raises:
         UsageError: there is no such app. Exceptions raised by the module itself propagate.
     """
@@ -93,6 +96,15 @@ def load_app(name: str) -> FlowFabric:
         raise UsageError(f"{name!r} does not name an app; use the form module:attribute, such as app:ff.")
     if (folder := str(os.getcwd())) not in sys.path:  # noqa: PTH109 - sys.path holds strings
         sys.path.insert(0, folder)
+    try:
+        load_django_project()
+    except ModuleNotFoundError as error:
+        if not f"{os.environ.get('DJANGO_SETTINGS_MODULE')}.".startswith(f"{error.name}."):
+            raise
+        raise UsageError(
+            f"DJANGO_SETTINGS_MODULE is set, but there is no module {error.name!r} here. "
+            "Run this command in the project's folder, set PYTHONPATH, or unset the variable."
+        ) from error
     try:
         module = import_module(module_name)
     except ModuleNotFoundError as error:

@@ -1,6 +1,7 @@
-"""Django integration: a backend for the Tasks framework, a worker command, and exactly-once steps."""
+"""Django integration: a backend for Tasks, management commands, submissions and exactly-once steps."""
 
 from flowfabric.integrations.django.backend import FlowFabricBackend
 from flowfabric.integrations.django.steps import once
+from flowfabric.integrations.django.submissions import asubmit, submit
 
-__all__ = ["FlowFabricBackend", "once"]
+__all__ = ["FlowFabricBackend", "asubmit", "once", "submit"]

@@ -4,7 +4,7 @@ from django.apps import AppConfig
 
 
 class FlowFabricConfig(AppConfig):
-    """The app that provides the ``flowfabric_worker`` command, and the table of ``once``."""
+    """The app that provides the management commands, and the table of ``once``."""
 
     name = "flowfabric.integrations.django"
     label = "flowfabric"

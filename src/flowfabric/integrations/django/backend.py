@@ -16,7 +16,7 @@ from typing import Any, Final, TypedDict
 import django
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, connections, transaction
+from django.db import connections, transaction
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules, import_string
 
@@ -37,11 +37,11 @@ from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
 
 if django.VERSION >= (6, 0):
-    from django.tasks import base, exceptions, signals
+    from django.tasks import base, exceptions, signals, task_backends
     from django.tasks.backends.base import BaseTaskBackend
     from django.utils.json import normalize_json
 else:
-    from django_tasks import base, exceptions, signals
+    from django_tasks import base, exceptions, signals, task_backends
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.utils import normalize_json
 
@@ -77,7 +77,7 @@ a re-run, because that would repeat the calls too.
 
 
 class FlowFabricBackend(BaseTaskBackend):
-    """A task backend that runs Django tasks as executions. ``docs/reference/django.md`` lists its ``OPTIONS``.
+    """A backend that runs Django tasks as executions. ``docs/reference/django.md`` lists its ``OPTIONS``.
 
     Attributes:
         ff: the ``flowfabric.sync.FlowFabric`` on which the tasks are registered as handlers.
@@ -99,13 +99,22 @@ class FlowFabricBackend(BaseTaskBackend):
             )
         self.ff = _apps.setdefault((alias, options), app)
 
+    @property
+    def database(self) -> str | None:
+        """The alias of the database that holds the store, or None. A simulation has a store of its own."""
+        return None if self._is_simulated else self._options.database
+
+    @property
+    def _is_simulated(self) -> bool:
+        return self.ff._app._engines.simulated is not None  # noqa: SLF001
+
     def started(self) -> FlowFabric:
         """Return the FlowFabric app, opening its store on first use.
 
         The store is not opened earlier, because a web server may not have forked its processes yet.
         """
         with _lock:
-            if self.ff not in _started:
+            if self.ff not in _started and not self._is_simulated:
                 self.ff.start(scanners=False)
                 _started.add(self.ff)
         return self.ff
@@ -151,7 +160,7 @@ class FlowFabricBackend(BaseTaskBackend):
             priority=int(task.priority) - base.TASK_MIN_PRIORITY,
             delay=task.run_after and max(0, task.run_after.timestamp() - now.timestamp()),
         )
-        ff, database = self.started(), self._options.database
+        ff, database = self.started(), self.database
         if database is None:
             # The carried variables may change before the commit, so their values are checked and kept now.
             options["tags"] = ff._carried.tags({})  # noqa: SLF001
@@ -211,7 +220,7 @@ class FlowFabricBackend(BaseTaskBackend):
 
     @_unjournalled
     def _run(self, task: SyncTask, call: TaskArguments) -> Any:
-        """Run a Django task, closing stale database connections before and after, as in a web request."""
+        """Run a Django task, and send its signals."""
         result = self.get_result(task.execution_id)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
 
@@ -219,7 +228,6 @@ class FlowFabricBackend(BaseTaskBackend):
             ended = replace(result, status=base.TaskResultStatus[status], finished_at=timezone.now())
             signals.task_finished.send_robust(type(self), task_result=_with_value(ended, value))
 
-        close_old_connections()
         try:
             signals.task_started.send(type(self), task_result=result)
             value = normalize_json(result.task.call(*context, *call["args"], **call["kwargs"]))
@@ -231,8 +239,21 @@ class FlowFabricBackend(BaseTaskBackend):
         else:
             finished("SUCCESSFUL", value)
             return value
-        finally:
-            close_old_connections()
+
+
+def backend_of(alias: str) -> FlowFabricBackend:
+    """Return the backend with this alias in ``TASKS``.
+
+    Raises:
+        ImproperlyConfigured: there is no such backend, or it is of another class.
+    """
+    backend = task_backends[alias] if alias in task_backends.settings else None
+    if not isinstance(backend, FlowFabricBackend):
+        raise ImproperlyConfigured(
+            f"TASKS[{alias!r}] is not a FlowFabricBackend. Set its BACKEND to "
+            "'flowfabric.integrations.django.FlowFabricBackend', or choose another backend."
+        )
+    return backend
 
 
 def _require_submittable(ff: FlowFabric, kind: str, call: TaskArguments, options: SubmitOptions) -> None:

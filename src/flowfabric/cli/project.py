@@ -1,0 +1,99 @@
+"""The command line inside a project that has its own app, as with ``manage.py flowfabric``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from contextlib import contextmanager, redirect_stdout
+from copy import copy
+from typing import TYPE_CHECKING, NamedTuple
+
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+
+class Project(NamedTuple):
+    """A project that runs the command line with its own app.
+
+    Attributes:
+        program: the name of the command in help texts and errors.
+        help: a paragraph about the project's own options.
+        find_app: a function that returns the app as ``module:attribute``, and the lanes that a worker serves
+            in addition to those of the handlers. It is not called for ``--help``.
+        owns_process: whether the process ends with the command.
+    """
+
+    program: str
+    help: str
+    find_app: Callable[[], tuple[str, set[str]]]
+    owns_process: bool
+
+
+def adapt_parser(parser: argparse.ArgumentParser, project: Project) -> None:
+    """Give a parser the project's name, and make ``APP`` optional in every subcommand."""
+    [verbs] = [action for action in parser._actions if action.dest == "verb"]  # noqa: SLF001 - no public way
+    assert isinstance(verbs.choices, dict)
+    for name, verb in verbs.choices.items():
+        verb.prog = f"{project.program} {name}"
+        for action in verb._actions:  # noqa: SLF001
+            if action.dest == "app":
+                action.nargs, action.required, action.default = argparse.OPTIONAL, False, None
+                action.help = "another app, as module:attribute (default: the project's app)"
+    parser.prog, parser.epilog = project.program, f"{project.help}\n\n{parser.epilog}"
+
+
+@contextmanager
+def applied_project(arguments: argparse.Namespace, project: Project | None) -> Iterator[None]:
+    """Use the project's app, with its store, namespace and retention, unless the command line names others.
+
+    Raises:
+        UsageError: the project has no app.
+    """
+    given = vars(arguments)
+    if project is None or given.get("app") is not None:
+        yield
+        return
+    from flowfabric.cli.settings import applied_settings
+    from flowfabric.cli.verbs.worker import load_app
+
+    with redirect_stdout(sys.stderr):
+        name, more_lanes = project.find_app()
+        app = load_app(name)
+    if "app" in given:
+        arguments.app = name
+    given.setdefault("url", app.url)
+    given.setdefault("namespace", app.namespace)
+
+    # These go through the environment, which the worker process of `dev` inherits.
+    variables = {}
+    if app._has_retention:  # noqa: SLF001
+        periods = {"FF_RETENTION": app._retention_ms, "FF_FAILED_RETENTION": app._failed_retention_ms}  # noqa: SLF001
+        variables = {
+            variable: "off" if ms in (None, SAFE_INTEGER_MAX) else f"{ms}ms"
+            for variable, ms in periods.items()
+        }
+    lanes = {handler.lane for handler in app.handlers.values()}
+    if arguments.verb in ("worker", "dev") and not more_lanes <= lanes:
+        with applied_settings(probe := copy(arguments)):
+            if not probe.settings.value("lanes"):
+                variables["FF_WORKER_LANES"] = ",".join(sorted(lanes | more_lanes))
+    if arguments.verb == "dev":
+        variables["PYTHONPATH"] = os.pathsep.join(sys.path)
+    with exported(variables):
+        yield
+
+
+@contextmanager
+def exported(variables: dict[str, str]) -> Iterator[None]:
+    """Set environment variables during the block."""
+    earlier = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(earlier)

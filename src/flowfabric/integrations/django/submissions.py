@@ -1,0 +1,160 @@
+"""Submitting a handler as part of Django's transaction."""
+
+from __future__ import annotations
+
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+
+from asgiref.sync import sync_to_async
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, transaction
+from msgspec.structs import replace
+
+from flowfabric import sync
+from flowfabric.client.run_calls import handler_calls
+from flowfabric.client.runs import Run
+from flowfabric.contracts.check import check
+from flowfabric.contracts.executions import ExecutionDuplicate
+from flowfabric.errors import InvalidInput
+from flowfabric.handlers import require_handler, unbound
+from flowfabric.handlers.overlap import is_queued
+from flowfabric.integrations.django.backend import backend_of
+from flowfabric.reruns.calls import engine_code
+
+if TYPE_CHECKING:
+    from flowfabric.client.submissions import SubmitOptions
+    from flowfabric.handlers import Handler, Target
+
+# ruff: noqa: SLF001 - a submission is built now and sent later, for which the app has no public methods
+
+R = TypeVar("R")
+
+
+@overload
+def submit(
+    handler: Target[R], input: Any = None, *, backend: str = "default", **options: Unpack[SubmitOptions]
+) -> sync.Run[R]: ...
+
+
+@overload
+def submit(
+    handler: str, input: Any = None, *, backend: str = "default", **options: Unpack[SubmitOptions]
+) -> sync.Run[Any]: ...
+
+
+def submit(
+    handler: Target[Any] | str,
+    input: Any = None,  # noqa: A002 - as in FlowFabric.submit
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> sync.Run[Any]:
+    """Submit a handler. Inside ``transaction.atomic``, it is submitted only if the transaction commits.
+
+    If the backend has the option ``database``, the run commits atomically with your rows. Otherwise it is
+    submitted right after the default database commits, and a crash between the two loses it.
+
+    Args:
+        handler: a handler of the backend's app, a call from ``handler.bind(...)``, or the name of a kind.
+        input: the handler's input.
+        backend: the alias of the backend in ``TASKS``.
+        **options: see ``SubmitOptions``.
+
+    Returns:
+        The run, which exists once the transaction has committed.
+
+    Raises:
+        InvalidInput: the input or an option is invalid, or the caller is a handler's code outside its steps.
+        Unencodable: the input cannot be serialised.
+        ImproperlyConfigured: the backend is not a ``FlowFabricBackend``, or the handler is of another app.
+    """
+    if handler_calls() is not None:
+        raise InvalidInput(
+            "A re-run would repeat this call of Django's submit. Move it into a step, or use task.submit.",
+            field="submit",
+        )
+    target, value = unbound(handler, input)
+    require_handler(target)
+    chosen = backend_of(backend)
+    if not isinstance(target, str) and target.kind not in chosen.ff.handlers:
+        raise ImproperlyConfigured(
+            f"The handler {target.kind!r} does not belong to the app of TASKS[{backend!r}]. "
+            "Set that backend's option 'app' to the import path of the handler's app."
+        )
+    with engine_code():
+        ff = chosen.started()
+        if (database := chosen.database) is None:
+            return _submit_on_commit(ff, target, value, options)
+        with transaction.atomic(using=database):
+            run = ff.within(connections[database].connection).submit(handler, input, **options)
+        return sync.Run(ff._portal, run)
+
+
+@overload
+async def asubmit(
+    handler: Target[R], input: Any = None, *, backend: str = "default", **options: Unpack[SubmitOptions]
+) -> Run[R]: ...
+
+
+@overload
+async def asubmit(
+    handler: str, input: Any = None, *, backend: str = "default", **options: Unpack[SubmitOptions]
+) -> Run[Any]: ...
+
+
+async def asubmit(
+    handler: Target[Any] | str,
+    input: Any = None,  # noqa: A002 - as in FlowFabric.submit
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> Run[Any]:
+    """Submit a handler from an async view, and return an async run; see ``submit``."""
+    return await sync_to_async(lambda: submit(handler, input, backend=backend, **options)._inner)()
+
+
+def _submit_on_commit(
+    ff: sync.FlowFabric, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
+) -> sync.Run[Any]:
+    """Build and check a submission while the transaction can still roll back, and send it afterwards."""
+    app = ff._app
+    [command] = ff._portal.call(lambda: app._submissions.creations(app.engine, handler, [value], options))
+    # The size counts after the codecs.
+    check(command if app._codecs is None else replace(command, input_payload=b""))
+    may_get_another_id = command.idempotency_key or command.declared_parts or not is_queued(command.overlap)
+    pending: Run[Any] = _PendingRun(
+        app._engine_of_runs,
+        None if may_get_another_id else command.execution_id,
+        app.namespace,
+        result_type=app._submissions.result_type(handler),
+        handlers=app.handlers,
+    )
+    run = sync.Run(ff._portal, pending)
+
+    def send() -> None:
+        outcome = ff.engine.execute(command)
+        pending._execution_id = outcome.execution_id
+        pending.duplicate = run.duplicate = isinstance(outcome, ExecutionDuplicate)
+
+    transaction.on_commit(partial(copy_context().run, send))
+    return run
+
+
+class _PendingRun(Run[R]):
+    """A run whose submission waits for a commit."""
+
+    def __repr__(self) -> str:
+        return f"<Run {self._execution_id or 'that waits for a commit'}>"
+
+    @property
+    def execution_id(self) -> str:
+        if self._execution_id is None:
+            raise RuntimeError(
+                "This run has no id until the transaction has committed, because the submission may get an "
+                "existing run. Use the run after the atomic block, or find it by its idempotency key."
+            )
+        return self._execution_id
+
+    async def _id(self) -> str:
+        return self.execution_id

@@ -1,0 +1,113 @@
+"""Setting Django up, and closing its database connections, for projects that use it.
+
+Django keeps a connection for each thread, and checks it only around a web request. The code that starts
+threads and processes for handlers calls these functions instead. They do nothing in other projects, and never
+import Django there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import threading
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from weakref import WeakSet
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+R = TypeVar("R")
+
+log = logging.getLogger("flowfabric.worker")
+_thread: Final = threading.local()
+
+
+class _Run(Protocol):
+    @property
+    def is_over(self) -> bool: ...
+
+
+def is_django_ready() -> bool:
+    """Return whether this process has set Django up."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    return registry is not None and bool(registry.ready)
+
+
+def set_up_django() -> None:
+    """Set Django up if it is installed and ``DJANGO_SETTINGS_MODULE`` is set, unless that has been done."""
+    if os.environ.get("DJANGO_SETTINGS_MODULE") and not is_django_ready() and find_spec("django"):
+        import_module("django").setup()
+
+
+def load_django_project() -> None:
+    """Set Django up, and import ``tasks.py`` of each installed app, which registers its handlers."""
+    set_up_django()
+    if is_django_ready():
+        import_module("django.utils.module_loading").autodiscover_modules("tasks")
+
+
+def call_and_close(function: Callable[..., R], *args: Any) -> R:
+    """Call a function in a thread that later calls will not return to, and close the thread's connections."""
+    try:
+        return function(*args)
+    finally:
+        close_connections()
+
+
+def close_connections() -> None:
+    """Close this thread's connections."""
+    for connection in _idle_connections():
+        _close(connection)
+
+
+def close_broken_connections() -> None:
+    """Close those of this thread's connections that no longer work, so that Django opens new ones."""
+    for connection in _idle_connections():
+        if not connection.is_usable():
+            _close(connection)
+
+
+def refresh_shared_connections(run: _Run) -> None:
+    """Prepare the connections of a thread that serves many runs, such as the thread of ``sync_to_async``.
+
+    A working connection stays open while a run that has used it continues, because ``aiterator`` keeps a
+    cursor from one call to the next.
+    """
+    if not is_django_ready():
+        return
+    users: WeakSet[_Run] = vars(_thread).setdefault("users", WeakSet())
+    close_broken_connections()
+    if all(user.is_over for user in users):
+        users.clear()
+        for connection in _idle_connections():
+            connection.close_if_unusable_or_obsolete()
+    users.add(run)
+
+
+def close_async_connections() -> None:
+    """Close the connections of the thread of ``sync_to_async``, in a process that runs nothing else."""
+    if is_django_ready():
+        asyncio.run(import_module("asgiref.sync").sync_to_async(close_connections)())
+
+
+def _idle_connections() -> list[Any]:
+    """Return this thread's open connections, except those whose transaction would be lost with them."""
+    if not is_django_ready() or (database := sys.modules.get("django.db")) is None:
+        return []
+    return [
+        connection
+        for connection in database.connections.all(initialized_only=True)
+        if getattr(connection, "connection", None) is not None and not connection.in_atomic_block
+    ]
+
+
+def _close(connection: Any) -> None:
+    try:
+        connection.close()
+    except Exception:
+        # The work is done, and raising would repeat it.
+        log.exception("the connection to the Django database %r failed to close", connection.alias)

@@ -1,0 +1,193 @@
+"""The command line, workers and pool processes in a Django project, on SQLite and PostgreSQL."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from flowfabric import sync
+from tests import postgres
+from tests.ports import free_port
+
+pytestmark = [pytest.mark.subprocess, pytest.mark.slow, pytest.mark.realtime]
+
+SETTINGS = """
+SECRET_KEY = "none"
+INSTALLED_APPS = ["archive", "flowfabric.integrations.django"]
+DATABASES = {{"default": {database!r}}}
+BACKEND = "flowfabric.integrations.django.FlowFabricBackend"
+TASKS = {{
+    "default": {{"BACKEND": BACKEND, "QUEUES": ["default", "mail"], "OPTIONS": {{"app": "fabric.ff"}}}},
+    "plain": {{"BACKEND": BACKEND, "OPTIONS": {{"url": {url!r}}}}},
+}}
+"""
+FILES = {
+    "manage.py": """
+import os, sys
+if __name__ == "__main__":
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "site_settings")
+    from django.core.management import execute_from_command_line
+    execute_from_command_line(sys.argv)
+""",
+    "archive/__init__.py": "",
+    "archive/models.py": """
+from django.db import models
+class Letter(models.Model):
+    id = models.AutoField(primary_key=True)
+""",
+    "archive/tasks.py": """
+from django.db import connection
+from archive.models import Letter
+from fabric import ff
+from flowfabric import SyncTask
+
+@ff.handler(process=True)
+def train() -> list:
+    was_closed = connection.connection is None
+    connection.ensure_connection()
+    return [Letter._meta.db_table, was_closed]
+
+@ff.handler(version=1)
+def post(task: SyncTask) -> None:
+    task.step("stamp", int)
+    task.wait_for_signal("sent")
+""",
+}
+
+
+class Site:
+    def __init__(self, folder, store):
+        self.folder = folder
+        self.url = f"sqlite:///{folder}/runs.db"
+        database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(folder / "site.db")}
+        if store == "postgres":
+            server = postgres.server()
+            self.url = server.url(schema=postgres.schema_of(folder), durability="D1")
+            database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres"}
+            database |= {"HOST": str(server.folder), "PORT": postgres.PORT}
+        app = f"sync.FlowFabric({self.url!r}, namespace='site', retention=float('inf'))"
+        files = FILES | {
+            "site_settings.py": SETTINGS.format(database=database, url=self.url),
+            "fabric.py": f"from flowfabric import sync\nff = {app}\n",
+        }
+        (folder / "archive").mkdir()
+        for name, text in files.items():
+            (folder / name).write_text(text)
+
+    def run(self, *words, **variables):
+        return subprocess.run(
+            [sys.executable, *words],
+            cwd=self.folder,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+    def manage(self, *words):
+        return self.run("manage.py", "flowfabric", *words)
+
+    @contextmanager
+    def running(self, *words, **variables):
+        with (
+            sync.FlowFabric(self.url, namespace="site") as ff,
+            subprocess.Popen(
+                [sys.executable, *words], cwd=self.folder, env=os.environ | variables
+            ) as process,
+        ):
+            try:
+                yield ff
+            finally:
+                process.terminate()
+        assert process.returncode == 0
+
+    def edit(self, old, new):
+        path = self.folder / "archive/tasks.py"
+        path.write_text(path.read_text().replace(old, new))
+
+
+@pytest.fixture
+def site(tmp_path, request, monkeypatch):
+    for name in [name for name in os.environ if name.startswith(("FF_", "DJANGO_"))]:
+        monkeypatch.delenv(name)
+    return Site(tmp_path, getattr(request, "param", "sqlite"))
+
+
+@pytest.mark.parametrize("site", ["sqlite", "postgres"], indirect=True)
+def test_worker_submit_and_check_use_the_projects_app_and_store(site):
+    with site.running("manage.py", "flowfabric", "worker", "--processes", "1") as ff:
+        done = site.manage("submit", "train", "--wait", "--timeout", "60s")
+        assert (done.returncode, json.loads(done.stdout)) == (0, ["archive_letter", True])
+        # The same process has closed the first call's connection, and the lane comes from QUEUES.
+        assert ff.submit("train", lane="mail").result(60) == ["archive_letter", True]
+        run = ff.submit("post")
+        while run.state() != "suspended":
+            time.sleep(0.05)
+    assert site.manage("check").returncode == 0
+
+    site.edit('"stamp"', '"frank"')
+    plain = site.run("-m", "flowfabric", "check", "fabric:ff", DJANGO_SETTINGS_MODULE="site_settings")
+    for done in (site.manage("check"), plain):
+        assert (done.returncode, run.execution_id in done.stdout) == (1, True)
+
+
+@pytest.mark.parametrize("words", ["manage.py flowfabric_worker", "-m flowfabric worker fabric:ff"])
+def test_the_other_workers_set_django_up_in_their_processes(site, words):
+    variables = {} if "manage.py" in words else {"DJANGO_SETTINGS_MODULE": "site_settings"}
+    with site.running(*words.split(), **variables) as ff:
+        assert ff.submit("train").result(60) == ["archive_letter", True]
+
+
+@pytest.mark.server
+def test_dev_reloads_the_projects_handlers(site):
+    with site.running("manage.py", "flowfabric", "dev", "--listen", f"127.0.0.1:{free_port()}") as ff:
+        assert ff.submit("train").result(60)[0] == "archive_letter"
+        site.edit("def train", "def retrain")
+        assert ff.submit("retrain").result(60)[0] == "archive_letter"
+
+
+def test_djangos_options_and_the_command_lines_options_mix(site):
+    done = site.manage(
+        "--json", "submit", "--settings", "site_settings", "a", "-v", "0", "--backend=plain", "--", "-1"
+    )
+    assert done.returncode == 0, done.stderr
+    with sync.FlowFabric(site.url) as ff:
+        assert ff.run(json.loads(done.stdout)["execution_id"]).view().execution_kind == "a"
+    assert "execution_id" not in site.manage("list", "--json").stdout
+    assert "execution_id" in site.manage("list", "--json", "--namespace", "default").stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("help flowfabric", 0, "--backend ALIAS"),
+        ("flowfabric worker --help --backend missing", 0, "usage: manage.py flowfabric worker"),
+        ("flowfabric list --colour", 2, "See 'manage.py flowfabric --help'"),
+        ("flowfabric list --backend missing", 2, "TASKS['missing'] is not a FlowFabricBackend"),
+        ("flowfabric list --url sqlite:///missing.db --traceback", 3, "Traceback"),
+        ("flowfabric retention", 2, "is off"),
+    ],
+)
+def test_help_and_errors_have_the_command_lines_exit_codes(site, words, code, text):
+    done = site.run("manage.py", *words.split())
+    assert (done.returncode, text in done.stdout + done.stderr) == (code, True), done.stderr
+
+
+def test_a_settings_module_that_is_missing_is_named(site):
+    done = site.run("-m", "flowfabric", "check", "fabric:ff", DJANGO_SETTINGS_MODULE="missing.settings")
+    assert (done.returncode, "DJANGO_SETTINGS_MODULE is set" in done.stderr) == (2, True)
+
+
+def test_django_is_not_imported_in_other_projects(site):
+    (site.folder / "other.py").write_text(
+        "import sys\nfrom flowfabric import sync\n"
+        f"ff = sync.FlowFabric({site.url!r}, namespace='site')\n"
+        "@ff.handler\ndef here(): return 'django' in sys.modules\n"
+        "@ff.handler(process=True)\ndef there(): return 'django' in sys.modules\n"
+    )
+    with site.running("-m", "flowfabric", "worker", "other:ff") as ff:
+        assert [ff.submit(kind).result(60) for kind in ("there", "here")] == [False, False]
