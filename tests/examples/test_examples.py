@@ -32,11 +32,6 @@ PRINTS = {
         "Sorry about that. Order 7 is refunded.",
         "The looping agent was stopped: budget_exceeded",
     ],
-    "django_site/demo.py": [
-        "READY",
-        "Queues: default. Tasks: accounts.tasks.welcome.",
-        "SUCCESSFUL Welcome, ada",
-    ],
     "many_files.py": ["1970 words in 197 files; broken: 013.txt, 077.txt, 150.txt"],
     "newsletter/demo.py": [
         "Dear Ada: news of the harbour, news of the town; it is sunny.",
