@@ -151,14 +151,11 @@ def test_dev_reloads_the_projects_handlers(site):
 
 
 def test_djangos_options_and_the_command_lines_options_mix(site):
-    done = site.manage(
-        "--json", "submit", "--settings", "site_settings", "a", "-v", "0", "--backend=plain", "--", "-1"
-    )
+    words = "--json submit --settings site_settings -v 0 --backend=plain -- weigh -1"
+    done = site.manage(*words.split())
     assert done.returncode == 0, done.stderr
-    with sync.FlowFabric(site.url) as ff:
-        assert ff.run(json.loads(done.stdout)["execution_id"]).view().execution_kind == "a"
-    assert "execution_id" not in site.manage("list", "--json").stdout
-    assert "execution_id" in site.manage("list", "--json", "--namespace", "default").stdout
+    assert "weigh" not in site.manage("list").stdout
+    assert "weigh" in site.manage("list", "--namespace", "default").stdout
 
 
 @pytest.mark.parametrize(
