@@ -150,6 +150,16 @@ def test_dev_reloads_the_projects_handlers(site):
         assert ff.submit("retrain").result(60)[0] == "archive_letter"
 
 
+@pytest.mark.server
+def test_dev_runs_the_tasks_of_a_backend_that_has_no_app(site):
+    with (site.folder / "archive/tasks.py").open("a") as file:
+        file.write("from flowfabric.integrations.django.backend import backend_of\n")
+        file.write("backend_of('plain').ff.handler(name='ping')(lambda: 'pong')\n")
+    words = f"manage.py flowfabric dev --backend plain --namespace site --listen 127.0.0.1:{free_port()}"
+    with site.running(*words.split()) as ff:
+        assert ff.submit("ping").result(60) == "pong"
+
+
 def test_djangos_options_and_the_command_lines_options_mix(site):
     words = "--json submit --settings site_settings -v 0 --backend=plain -- weigh -1"
     done = site.manage(*words.split())

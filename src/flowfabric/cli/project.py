@@ -9,8 +9,6 @@ from contextlib import contextmanager, redirect_stdout
 from copy import copy
 from typing import TYPE_CHECKING, NamedTuple
 
-from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -58,6 +56,7 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
         return
     from flowfabric.cli.settings import applied_settings
     from flowfabric.cli.verbs.worker import load_app
+    from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 
     with redirect_stdout(sys.stderr):
         name, more_lanes = project.find_app()
