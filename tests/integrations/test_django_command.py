@@ -198,3 +198,24 @@ def test_django_is_not_imported_in_other_projects(site):
     )
     with site.running("-m", "flowfabric", "worker", "other:ff") as ff:
         assert [ff.submit(kind).result(60) for kind in ("there", "here")] == [False, False]
+
+
+def test_a_project_that_encrypts_stores_no_plain_value_from_the_command_line(site):
+    app = f"sync.FlowFabric({site.url!r}, codec=Encrypt({{'a': bytes(32)}}))"
+    imports = "from flowfabric import sync\nfrom flowfabric.codec import Encrypt"
+    (site.folder / "fabric.py").write_text(f"{imports}\nff = {app}\n")
+    script = """
+from django.core.management import CommandError, call_command
+ID = "{fp:7}:5f0c3a52-6f0e-4c5b-9d57-0a35c4c3a7c5"
+for line in (
+    "submit post 1", "submit post --many lines", f"replay {ID} --input 1", f"fork {ID} stamp --input 1",
+    f"signal {ID} sent --payload 1", "schedule create daily post 1 --every 1d", "flow submit flow.json",
+):
+    try:
+        call_command("flowfabric", *line.split())
+    except CommandError:
+        pass
+call_command("flowfabric", "submit", "post")
+"""
+    done = site.run("manage.py", "shell", "-c", script)
+    assert (done.returncode, done.stderr.count("would store this one as plain text")) == (0, 7), done.stderr

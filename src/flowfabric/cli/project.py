@@ -7,10 +7,23 @@ import os
 import sys
 from contextlib import contextmanager, redirect_stdout
 from copy import copy
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.cli.exits import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+
+_VALUES: Final = {
+    ("submit", None): ("input", "many"),
+    ("replay", None): ("input",),
+    ("fork", None): ("input",),
+    ("signal", None): ("payload",),
+    ("schedule", "create"): ("second",),
+    ("flow", "submit"): ("subject",),
+}
+"""For each command and action, the arguments that hold a value which an app's codecs would encode."""
 
 
 class Project(NamedTuple):
@@ -48,7 +61,7 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     """Use the project's app, with its store, namespace and retention, unless the command line names others.
 
     Raises:
-        UsageError: the project has no app.
+        UsageError: the project has no app, or the command would store a value without its encryption.
     """
     given = vars(arguments)
     if project is None or given.get("app") is not None:
@@ -61,6 +74,11 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     with redirect_stdout(sys.stderr):
         name, more_lanes = project.find_app()
         app = load_app(name)
+    if app._codecs is not None and app._codecs.hides and _stores_value(given):  # noqa: SLF001
+        raise UsageError(
+            "the project's app encrypts its values, but the command line would store this one as plain text. "
+            "Send it from Python, for example in `manage.py shell`."
+        )
     if "app" in given:
         arguments.app = name
     given.setdefault("url", app.url)
@@ -83,6 +101,10 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
         variables["PYTHONPATH"] = os.pathsep.join(sys.path)
     with exported(variables):
         yield
+
+
+def _stores_value(given: dict[str, Any]) -> bool:
+    return any(given[name] is not None for name in _VALUES.get((given["verb"], given.get("action")), ()))
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, TypeVar, Unpack, overload
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
@@ -21,19 +21,52 @@ from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.integrations.django.backend import backend_of
 from flowfabric.reruns.calls import engine_code
+from flowfabric.util.arguments import require_one_input
 
 if TYPE_CHECKING:
+    from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.handlers import Handler, Target
 
 # ruff: noqa: SLF001 - a submission is built now and sent later, for which the app has no public methods
 
 R = TypeVar("R")
+In = TypeVar("In")
 
 
 @overload
 def submit(
-    handler: Target[R], input: Any = None, *, backend: str = "default", **options: Unpack[SubmitOptions]
+    handler: NeedsNoInput[R],
+    input: None = None,
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> sync.Run[R]: ...
+
+
+@overload
+def submit(
+    handler: TakesTaskAndInput[In, R],
+    input: Input[In],
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> sync.Run[R]: ...
+
+
+@overload
+def submit(
+    handler: TakesInput[In, R],
+    input: Input[In],
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> sync.Run[R]: ...
+
+
+@overload
+def submit(
+    handler: Handler[..., R], input: Arguments, *, backend: str = "default", **options: Unpack[SubmitOptions]
 ) -> sync.Run[R]: ...
 
 
@@ -43,10 +76,10 @@ def submit(
 ) -> sync.Run[Any]: ...
 
 
-def submit(
+def submit(  # type: ignore[misc]
     handler: Target[Any] | str,
     input: Any = None,  # noqa: A002 - as in FlowFabric.submit
-    *,
+    *extra: Never,
     backend: str = "default",
     **options: Unpack[SubmitOptions],
 ) -> sync.Run[Any]:
@@ -58,6 +91,7 @@ def submit(
     Args:
         handler: a handler of the backend's app, a call from ``handler.bind(...)``, or the name of a kind.
         input: the handler's input.
+        *extra: refused; pass several arguments with ``handler.bind(...)``.
         backend: the alias of the backend in ``TASKS``.
         **options: see ``SubmitOptions``.
 
@@ -69,6 +103,7 @@ def submit(
         Unencodable: the input cannot be serialised.
         ImproperlyConfigured: the backend is not a ``FlowFabricBackend``, or the handler is of another app.
     """
+    require_one_input(extra)
     if handler_calls() is not None:
         raise InvalidInput(
             "A re-run would repeat this call of Django's submit. Move it into a step, or use task.submit.",
@@ -93,7 +128,37 @@ def submit(
 
 @overload
 async def asubmit(
-    handler: Target[R], input: Any = None, *, backend: str = "default", **options: Unpack[SubmitOptions]
+    handler: NeedsNoInput[R],
+    input: None = None,
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> Run[R]: ...
+
+
+@overload
+async def asubmit(
+    handler: TakesTaskAndInput[In, R],
+    input: Input[In],
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> Run[R]: ...
+
+
+@overload
+async def asubmit(
+    handler: TakesInput[In, R],
+    input: Input[In],
+    *,
+    backend: str = "default",
+    **options: Unpack[SubmitOptions],
+) -> Run[R]: ...
+
+
+@overload
+async def asubmit(
+    handler: Handler[..., R], input: Arguments, *, backend: str = "default", **options: Unpack[SubmitOptions]
 ) -> Run[R]: ...
 
 
@@ -103,15 +168,17 @@ async def asubmit(
 ) -> Run[Any]: ...
 
 
-async def asubmit(
+async def asubmit(  # type: ignore[misc]
     handler: Target[Any] | str,
     input: Any = None,  # noqa: A002 - as in FlowFabric.submit
-    *,
+    *extra: Never,
     backend: str = "default",
     **options: Unpack[SubmitOptions],
 ) -> Run[Any]:
     """Submit a handler from an async view, and return an async run; see ``submit``."""
-    return await sync_to_async(lambda: submit(handler, input, backend=backend, **options)._inner)()
+    require_one_input(extra)
+    target: Any = handler
+    return await sync_to_async(lambda: submit(target, input, backend=backend, **options)._inner)()
 
 
 def _submit_on_commit(
