@@ -31,6 +31,11 @@ async def broken():
     raise errors.StoreUnreachable("db.internal is away")
 
 
+@app.post("/runs/{execution_id}/refusal")
+async def refuse(run: Annotated[Run, Depends(find_run(ff))]):
+    await run.refuse(by="ada")
+
+
 @pytest.fixture
 async def client():
     client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app")
@@ -69,3 +74,10 @@ async def test_the_details_of_a_store_fault_are_logged_and_not_sent(client, capl
 def test_worker_options_without_a_worker_are_refused():
     with pytest.raises(TypeError, match="worker=True"):
         lifespan(ff, concurrency=4)
+
+
+async def test_an_answer_to_a_finished_run_is_not_called_retryable(client):
+    run = await ff.submit(talk)
+    await run.result()
+    body = (await client.post(f"/runs/{run.execution_id}/refusal")).json()
+    assert (body["code"], body["retryable"]) == ("execution_not_active", False)

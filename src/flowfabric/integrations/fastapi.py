@@ -15,7 +15,7 @@ from starlette.responses import Response, StreamingResponse
 from flowfabric import errors
 from flowfabric.app import FlowFabric
 from flowfabric.client.runs import Run
-from flowfabric.server.problems import problem_of
+from flowfabric.server.problems import CONTENDED, problem_of
 from flowfabric.util.sse import END
 
 __all__ = ["error_response", "event_stream", "find_run", "lifespan"]
@@ -78,13 +78,16 @@ def event_stream(request: Request, run: Run[Any]) -> Response:
 
 
 async def error_response(request: Request, error: Exception) -> Response:
-    """Turn a ``FlowFabricError`` into the same status code and JSON body as the FlowFabric server would.
+    """Turn a ``FlowFabricError`` into a status code and a JSON body like those of the FlowFabric server.
 
     The details of a store failure are logged, not sent to the client.
     """
     if not isinstance(error, errors.FlowFabricError):
         raise error
     problem = problem_of(error)
+    if error.code in CONTENDED:
+        # The server calls these retryable for the sake of workers that compete for a claim.
+        problem.body["retryable"] = error.retryable
     if problem.is_fault:
         log.error("a %s request has failed", request.method, exc_info=error)
     return Response(problem.encode(), problem.status, problem.headers, problem.media_type)
