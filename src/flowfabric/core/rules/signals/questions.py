@@ -113,8 +113,8 @@ def _require_question(work: Work, execution: Execution, name: str, person: str) 
     waitpoint = find_question(work, execution, name, person)
     if waitpoint is None or waitpoint.question is None:
         raise errors.WaitpointNotFound(
-            f"There is no open question named {name!r}. It is already decided or has not been asked yet. "
-            "Run `flowfabric approvals` to list the open questions.",
+            f"There is no open question named {name!r}. It has another name, is already decided or has not "
+            "been asked yet. Run `flowfabric approvals` to list the open questions.",
             execution_id=execution.execution_id,
         )
     return waitpoint, waitpoint.question
