@@ -219,3 +219,24 @@ call_command("flowfabric", "submit", "post")
 """
     done = site.run("manage.py", "shell", "-c", script)
     assert (done.returncode, done.stderr.count("would store this one as plain text")) == (0, 7), done.stderr
+
+
+def test_a_pool_process_uses_the_test_database_and_sends_no_real_mail(site):
+    """Django's test runner changes these settings in memory, where a new process does not see them."""
+    site.edit(
+        "[Letter._meta.db_table, was_closed]", '[connection.settings_dict["NAME"], settings.EMAIL_BACKEND]'
+    )
+    site.edit("from django.db", "from django.conf import settings\nfrom django.db")
+    script = """
+from django.db import connection
+from django.test.utils import setup_databases, setup_test_environment
+from archive.tasks import ff, train
+from flowfabric.testing import simulate
+connection.settings_dict["TEST"]["NAME"] = "test.db"
+setup_test_environment()
+setup_databases(0, False)
+with simulate(ff):
+    print(ff.submit(train).result())
+"""
+    done = site.run("manage.py", "shell", "-v", "0", "-c", script)
+    assert done.stdout == "['test.db', 'django.core.mail.backends.locmem.EmailBackend']\n", done.stderr

@@ -139,7 +139,7 @@ class _Process:
         self._runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
-        arguments = self._far_end, django_support.is_django_ready()
+        arguments = self._far_end, django_support.live_settings()
         self._process = context.Process(target=_serve, args=arguments, name="flowfabric", daemon=True)
         self._is_killed = False
 
@@ -228,7 +228,7 @@ def _kill_group(pid: int) -> None:
 # Code that runs in the pool process
 
 
-def _serve(pipe: Connection, uses_django: bool) -> None:  # noqa: FBT001 - a process takes a tuple
+def _serve(pipe: Connection, django: django_support.LiveSettings | None) -> None:
     """Serve calls until the worker exits or sends an empty request."""
     if hasattr(os, "setsid"):
         # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
@@ -239,7 +239,7 @@ def _serve(pipe: Connection, uses_django: bool) -> None:  # noqa: FBT001 - a pro
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
-            copy_context().run(_answer, pipe, request, uses_django=uses_django)
+            copy_context().run(_answer, pipe, request, django)
 
 
 def _end_with_worker() -> None:
@@ -252,7 +252,7 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _answer(pipe: Connection, request: bytes, *, uses_django: bool) -> None:
+def _answer(pipe: Connection, request: bytes, django: django_support.LiveSettings | None) -> None:
     """Serve one call: report that it is starting, then send its log records and its outcome."""
     call_context = pipe.recv_bytes()
     with suppress(OSError):
@@ -269,8 +269,8 @@ def _answer(pipe: Connection, request: bytes, *, uses_django: bool) -> None:
     with ExitStack() as stack:
         try:
             try:
-                if uses_django:
-                    django_support.set_up_django()
+                if django is not None:
+                    django_support.set_up_like_worker(django)
                 # Load the function first, because its module may configure logging and tracing.
                 function = ForkingPickler.loads(request)
                 logs, in_trace, carried = ForkingPickler.loads(call_context)

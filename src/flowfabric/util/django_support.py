@@ -14,7 +14,7 @@ import sys
 import threading
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakSet
 
 if TYPE_CHECKING:
@@ -31,6 +31,13 @@ class _Run(Protocol):
     def is_over(self) -> bool: ...
 
 
+class LiveSettings(NamedTuple):
+    """The settings that Django's test runner changes in memory, which a new process cannot load."""
+
+    database_names: dict[str, Any]
+    email_backend: str
+
+
 def is_django_ready() -> bool:
     """Return whether this process has set Django up."""
     registry = getattr(sys.modules.get("django.apps"), "apps", None)
@@ -41,6 +48,27 @@ def set_up_django() -> None:
     """Set Django up if it is installed and ``DJANGO_SETTINGS_MODULE`` is set, unless that has been done."""
     if os.environ.get("DJANGO_SETTINGS_MODULE") and not is_django_ready() and find_spec("django"):
         import_module("django").setup()
+
+
+def live_settings() -> LiveSettings | None:
+    """Return the settings for a pool process, or None if this process has not set Django up."""
+    if not is_django_ready():
+        return None
+    databases = import_module("django.db").connections.settings
+    names = {alias: database["NAME"] for alias, database in databases.items()}
+    return LiveSettings(names, import_module("django.conf").settings.EMAIL_BACKEND)
+
+
+def set_up_like_worker(live: LiveSettings) -> None:
+    """Set Django up in a pool process, so that under test it reaches no real database or mail server."""
+    set_up_django()
+    if not is_django_ready():
+        return
+    close_connections()
+    databases = import_module("django.db").connections.settings
+    for alias in live.database_names.keys() & databases.keys():
+        databases[alias]["NAME"] = live.database_names[alias]
+    import_module("django.conf").settings.EMAIL_BACKEND = live.email_backend
 
 
 def load_django_project() -> None:
