@@ -119,7 +119,7 @@ _PROBLEMS: Final = {
     "InvalidPartitionIndex": "its partition is not a valid number",
     "count_limit_exceeds_hard_cap": "it is above the largest page size",
     "edge_group_policy_already_fixed": "the member's join policy can no longer change",
-    "is in use": "it is already in use",
+    "is in use": "another record has it",
     "lane_mismatch": "the run is in another lane",
     "malformed": "it is malformed",
     "not_object": "it is not a JSON object",
@@ -128,7 +128,7 @@ _PROBLEMS: Final = {
     "signature_mismatch": "its signature does not match",
     "timeout_at_in_past": "it is in the past",
     "too_long": "it is too long",
-    "used before": "it has been used before",
+    "used before": "an earlier suspension has it",
     "waitpoint_key_mismatch": "it names the key of another waitpoint",
     "waitpoint_key_repeated": "two waitpoints have the same key",
     "wrong_kid": "it was signed with an unknown key",
@@ -140,7 +140,8 @@ def _sentence(field: str, rule: str, value: str, rule_is: RuleForm) -> str:
     """Return the message for a broken rule. The part of an expectation after a semicolon is advice."""
     if rule_is == "problem" or rule in _PROBLEMS:
         subject = f"The value {value} of {field}" if value else field
-        return f"{subject} is not valid: {_PROBLEMS.get(rule, rule).removesuffix('.')}."
+        problem = f"{_PROBLEMS[rule]} ({rule})" if rule in _PROBLEMS else rule
+        return _with_stop(f"{subject} is not valid: {problem}")
     rule, _, advice = rule.partition("; ")
     if rule.startswith("must "):
         demand = rule
@@ -149,7 +150,11 @@ def _sentence(field: str, rule: str, value: str, rule_is: RuleForm) -> str:
         demand = demand.replace("must be not ", "must not be ", 1)
     got = f", but got {value}" if value else ""
     sentence = f"{field} {demand.removesuffix('.')}{got}."
-    return f"{sentence} {advice[0].upper()}{advice[1:].removesuffix('.')}." if advice else sentence
+    return _with_stop(f"{sentence} {advice[:1].upper()}{advice[1:]}".rstrip())
+
+
+def _with_stop(text: str) -> str:
+    return text if text.endswith((".", "?")) else f"{text}."
 
 
 class InvalidInput(FlowFabricError, ValueError):

@@ -108,7 +108,7 @@ def test_invalid_input_names_field_value_and_rule():
             "problem",
             "The value 7 of x is not valid: the file is empty; really.",
         ),
-        ("TooLong", "expectation", "The value 7 of x is not valid: it is too long."),
+        ("TooLong", "expectation", "The value 7 of x is not valid: it is too long (TooLong)."),
     ],
 )
 def test_the_message_of_invalid_input_is_a_sentence_and_its_rule_is_unchanged(rule, rule_is, message):

@@ -81,7 +81,7 @@ def test_an_older_name_is_read_where_the_newer_one_is_absent() -> None:
 
 def test_a_key_that_is_no_setting_is_refused_with_the_one_that_is_meant(file: Path) -> None:
     file.write_text("stream_max = 7\n")
-    with pytest.raises(InvalidInput, match="did you mean streams_max"):
+    with pytest.raises(InvalidInput, match="Did you mean streams_max"):
         read_file(file)
 
 

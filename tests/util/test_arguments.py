@@ -98,7 +98,10 @@ async def test_names_ids_and_amounts_are_told_from_other_things(app: FlowFabric)
         ),  # type: ignore[arg-type]
         (lambda: app.flow_run(None), "flow_id is not valid: expected the id of a flow"),  # type: ignore[arg-type]
         (lambda: app.budget(None), "name is not valid: expected the name or id of a budget, but got None"),  # type: ignore[arg-type]
-        (lambda: budget_creation("team", "default", hard=5), "hard: amounts by their dimension, such as"),  # type: ignore[arg-type]
+        (
+            lambda: budget_creation("team", "default", hard=5),
+            "hard is not valid: expected amounts by their dimension, such as",
+        ),  # type: ignore[arg-type]
         (
             lambda: budget_creation("team", "default", soft={"usd": 0.5}),
             r"soft\['usd'\] is not valid: expected a whole number, but got 0.5",
