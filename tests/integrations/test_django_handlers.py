@@ -260,3 +260,9 @@ def test_the_next_try_of_a_step_gets_a_new_connection():
 
     with simulate(ff):
         assert ff.submit(report).result() == 2
+
+
+def test_a_handler_of_another_app_is_refused_although_its_name_is_known(backend):
+    other = sync.FlowFabric("memory://").handler(lambda prices: 0, name="total")
+    with pytest.raises(ImproperlyConfigured, match="does not belong"):
+        submit(other, [1], backend=backend.alias)

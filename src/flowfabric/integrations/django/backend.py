@@ -256,13 +256,19 @@ def backend_of(alias: str) -> FlowFabricBackend:
     return backend
 
 
+def check_as_stored(ff: FlowFabric, command: CreateExecutionArgs) -> None:
+    """Check a submission against the store's limits, which apply to its input after the app's codecs."""
+    if (codecs := ff._app._codecs) is not None:  # noqa: SLF001
+        command = ff._portal.call(partial(codecs.encode_command, command))  # noqa: SLF001
+    check(command)
+
+
 def _require_submittable(ff: FlowFabric, kind: str, call: TaskArguments, options: SubmitOptions) -> None:
     """Validate a submission early, while the surrounding transaction can still be rolled back."""
     require_options(options)
     payload, encoding = encode_value(call, TaskArguments)
-    if ff._app._codecs is not None:  # noqa: SLF001
-        payload = b""  # The size counts after the codecs.
-    check(
+    check_as_stored(
+        ff,
         CreateExecutionArgs(
             execution_id=options["execution_id"] or "",
             namespace=ff.namespace,
@@ -273,7 +279,7 @@ def _require_submittable(ff: FlowFabric, kind: str, call: TaskArguments, options
             priority=options["priority"] or 0,
             creator_identity="",
             tags=options["tags"] or {},
-        )
+        ),
     )
 
 

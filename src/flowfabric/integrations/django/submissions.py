@@ -9,17 +9,15 @@ from typing import TYPE_CHECKING, Any, Never, TypeVar, Unpack, overload
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
-from msgspec.structs import replace
 
 from flowfabric import sync
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.client.runs import Run
-from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import ExecutionDuplicate
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import is_queued
-from flowfabric.integrations.django.backend import backend_of
+from flowfabric.integrations.django.backend import backend_of, check_as_stored
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import require_one_input
 
@@ -112,7 +110,7 @@ def submit(  # type: ignore[misc]
     target, value = unbound(handler, input)
     require_handler(target)
     chosen = backend_of(backend)
-    if not isinstance(target, str) and target.kind not in chosen.ff.handlers:
+    if not isinstance(target, str) and chosen.ff.handlers.get(target.kind) is not target:
         raise ImproperlyConfigured(
             f"The handler {target.kind!r} does not belong to the app of TASKS[{backend!r}]. "
             "Set that backend's option 'app' to the import path of the handler's app."
@@ -187,8 +185,7 @@ def _submit_on_commit(
     """Build and check a submission while the transaction can still roll back, and send it afterwards."""
     app = ff._app
     [command] = ff._portal.call(lambda: app._submissions.creations(app.engine, handler, [value], options))
-    # The size counts after the codecs.
-    check(command if app._codecs is None else replace(command, input_payload=b""))
+    check_as_stored(ff, command)
     may_get_another_id = command.idempotency_key or command.declared_parts or not is_queued(command.overlap)
     pending: Run[Any] = _PendingRun(
         app._engine_of_runs,
