@@ -170,6 +170,11 @@ class FlowFabric(HandlerRegistry):
         All ``Run`` objects share this function, to avoid creating a bound method for each run.
         """
 
+    def _relocate(self, url: str, namespace: str) -> None:
+        """Give an app that has not started another store or namespace, as the command line's flags do."""
+        self.url = url
+        self.namespace = self._submissions.namespace = namespace
+
     @property
     def engine(self) -> AnyEngine:
         """The engine, which can execute any command in ``flowfabric.contracts``.

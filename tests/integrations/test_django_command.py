@@ -240,3 +240,44 @@ with simulate(ff):
 """
     done = site.run("manage.py", "shell", "-v", "0", "-c", script)
     assert done.stdout == "['test.db', 'django.core.mail.backends.locmem.EmailBackend']\n", done.stderr
+
+
+def test_an_input_that_is_too_large_after_the_codecs_is_refused_before_the_commit(site):
+    imports = "from flowfabric import sync\nfrom flowfabric.codec import Encrypt"
+    app = f"sync.FlowFabric({site.url!r}, codec=Encrypt({{'a': bytes(32)}}))"
+    (site.folder / "fabric.py").write_text(f"{imports}\nff = {app}\n")
+    site.edit("from fabric", "from django_tasks import task\nfrom fabric")
+    site.edit("@ff.handler(version=1)", "@task()\ndef file(text): ...\n\n@ff.handler(version=1)")
+    script = """
+from django.db import transaction
+from archive.tasks import file
+from flowfabric.errors import InvalidInput
+from flowfabric.integrations.django import submit
+with transaction.atomic():
+    for send in (lambda text: submit("file", text), file.enqueue):
+        try:
+            send("x" * 3_000_000)
+        except InvalidInput:
+            print("refused")
+"""
+    done = site.run("manage.py", "shell", "-v", "0", "-c", script)
+    assert (done.returncode, done.stdout) == (0, "refused\nrefused\n"), done.stderr
+
+
+def test_steps_and_pool_processes_submit_to_the_store_and_namespace_of_their_worker(site):
+    with (site.folder / "archive/tasks.py").open("a") as tasks:
+        tasks.write("""
+def order() -> str:
+    from flowfabric.integrations.django import submit
+    return submit(post).execution_id
+
+@ff.handler
+def orders(task: SyncTask) -> list[str]:
+    return [task.step("here", order), task.with_options(process=True).step("there", order)]
+""")
+    url = f"sqlite:///{site.folder}/other.db"
+    with (
+        site.running("manage.py", "flowfabric", "worker", "--url", url, "--namespace", "staging"),
+        sync.FlowFabric(url, namespace="staging") as ff,
+    ):
+        assert [ff.run(one).view().execution_kind for one in ff.submit("orders").result(60)] == ["post"] * 2

@@ -18,8 +18,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -52,6 +52,21 @@ EXIT_S: Final = 5.0
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
+
+
+_preparations: list[Callable[[], None]] = []
+
+
+@contextmanager
+def preparing(preparation: Callable[[], None] | None) -> Iterator[None]:
+    """Let each pool process that starts during the block run a picklable function before its calls."""
+    if preparation is not None:
+        _preparations.append(preparation)
+    try:
+        yield
+    finally:
+        if preparation is not None:
+            _preparations.remove(preparation)
 
 
 @dataclass(frozen=True)
@@ -139,7 +154,9 @@ class _Process:
         self._runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
-        arguments = self._far_end, django_support.live_settings()
+        live = django_support.live_settings()
+        preparations = [] if live is None else [partial(django_support.set_up_like_worker, live)]
+        arguments = self._far_end, [*preparations, *_preparations]
         self._process = context.Process(target=_serve, args=arguments, name="flowfabric", daemon=True)
         self._is_killed = False
 
@@ -228,7 +245,7 @@ def _kill_group(pid: int) -> None:
 # Code that runs in the pool process
 
 
-def _serve(pipe: Connection, django: django_support.LiveSettings | None) -> None:
+def _serve(pipe: Connection, preparations: list[Callable[[], None]]) -> None:
     """Serve calls until the worker exits or sends an empty request."""
     if hasattr(os, "setsid"):
         # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
@@ -239,7 +256,7 @@ def _serve(pipe: Connection, django: django_support.LiveSettings | None) -> None
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
-            copy_context().run(_answer, pipe, request, django)
+            copy_context().run(_answer, pipe, request, preparations)
 
 
 def _end_with_worker() -> None:
@@ -252,7 +269,7 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _answer(pipe: Connection, request: bytes, django: django_support.LiveSettings | None) -> None:
+def _answer(pipe: Connection, request: bytes, preparations: list[Callable[[], None]]) -> None:
     """Serve one call: report that it is starting, then send its log records and its outcome."""
     call_context = pipe.recv_bytes()
     with suppress(OSError):
@@ -269,8 +286,8 @@ def _answer(pipe: Connection, request: bytes, django: django_support.LiveSetting
     with ExitStack() as stack:
         try:
             try:
-                if django is not None:
-                    django_support.set_up_like_worker(django)
+                for prepare in preparations:
+                    prepare()
                 # Load the function first, because its module may configure logging and tracing.
                 function = ForkingPickler.loads(request)
                 logs, in_trace, carried = ForkingPickler.loads(call_context)

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +30,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
+from flowfabric.task.processes import preparing
 from flowfabric.util.django_support import load_django_project
 from flowfabric.worker.executor import THREAD_PREFIX, RunExecutor
 
@@ -55,18 +57,23 @@ def work(arguments: Namespace) -> int:
     warn_of_unread_variables()
     app = load_app(arguments.app)
     gc.freeze()  # imported modules are permanent, so the garbage collector can skip them
-    if arguments.url_given:
-        app.url = arguments.url_given
-    if arguments.namespace_given:
-        app.namespace = arguments.namespace_given
+    place = arguments.url_given or app.url, arguments.namespace_given or app.namespace
+    is_moved = place != (app.url, app.namespace)
+    app._relocate(*place)  # noqa: SLF001
     forced_exit = ForcedExit()
     try:
-        forced_exit.code = run_until_stopped(_serve(app, arguments, settings, forced_exit))
+        with preparing(partial(_relocate, arguments.app, *place) if is_moved else None):
+            forced_exit.code = run_until_stopped(_serve(app, arguments, settings, forced_exit))
         return forced_exit.code
     finally:
         # A process of its own stays watched, because the interpreter still waits for the app's threads.
         if not arguments.owns_process:
             forced_exit.cancel()
+
+
+def _relocate(name: str, url: str, namespace: str) -> None:
+    """Give the app in a pool process, which imports it anew, the store and the namespace of its worker."""
+    load_app(name)._relocate(url, namespace)  # noqa: SLF001
 
 
 def _exit_if_threads_hang(code: int) -> None:
