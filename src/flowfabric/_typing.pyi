@@ -15,7 +15,7 @@ Only a ``Handler`` fits the protocols here, but mypy cannot know that. Each impl
 therefore ignores its ``misc`` error.
 """
 
-# ruff: noqa: PYI021 - there is no module beside this stub to hold the docstrings
+# ruff: noqa: PYI021 - these types exist only here, so their docstrings do too
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Generic, Never, ParamSpec, Protocol, TypeAlias, TypeVar, TypeVarTuple
