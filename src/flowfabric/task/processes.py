@@ -18,8 +18,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -33,6 +33,7 @@ from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
+from flowfabric.task.process_setup import process_preparations
 from flowfabric.util import django_support
 
 if TYPE_CHECKING:
@@ -52,21 +53,6 @@ EXIT_S: Final = 5.0
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
-
-
-_preparations: list[Callable[[], None]] = []
-
-
-@contextmanager
-def preparing(preparation: Callable[[], None] | None) -> Iterator[None]:
-    """Let each pool process that starts during the block run a picklable function before its calls."""
-    if preparation is not None:
-        _preparations.append(preparation)
-    try:
-        yield
-    finally:
-        if preparation is not None:
-            _preparations.remove(preparation)
 
 
 @dataclass(frozen=True)
@@ -154,9 +140,7 @@ class _Process:
         self._runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
-        live = django_support.live_settings()
-        preparations = [] if live is None else [partial(django_support.set_up_like_worker, live)]
-        arguments = self._far_end, [*preparations, *_preparations]
+        arguments = self._far_end, process_preparations()
         self._process = context.Process(target=_serve, args=arguments, name="flowfabric", daemon=True)
         self._is_killed = False
 

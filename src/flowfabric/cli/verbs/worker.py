@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
@@ -30,7 +31,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
-from flowfabric.task.processes import preparing
+from flowfabric.task.process_setup import preparing
 from flowfabric.util.django_support import load_django_project
 from flowfabric.worker.executor import THREAD_PREFIX, RunExecutor
 
@@ -62,7 +63,7 @@ def work(arguments: Namespace) -> int:
     app._relocate(*place)  # noqa: SLF001
     forced_exit = ForcedExit()
     try:
-        with preparing(partial(_relocate, arguments.app, *place) if is_moved else None):
+        with preparing(partial(_relocate, arguments.app, *place)) if is_moved else nullcontext():
             forced_exit.code = run_until_stopped(_serve(app, arguments, settings, forced_exit))
         return forced_exit.code
     finally:

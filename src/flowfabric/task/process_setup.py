@@ -1,0 +1,33 @@
+"""What a pool process does before its calls, so that it works like its worker.
+
+A pool process imports the application anew, and so lacks whatever its worker has changed in memory.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.util.django_support import live_settings, set_up_like_worker
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_added: Final[list[Callable[[], None]]] = []
+
+
+@contextmanager
+def preparing(preparation: Callable[[], None]) -> Iterator[None]:
+    """Let each pool process that starts during the block run a picklable function before its calls."""
+    _added.append(preparation)
+    try:
+        yield
+    finally:
+        _added.remove(preparation)
+
+
+def process_preparations() -> list[Callable[[], None]]:
+    """Return the functions that a pool process which starts now must run, in order."""
+    live = live_settings()
+    return [*_added] if live is None else [partial(set_up_like_worker, live), *_added]
