@@ -578,6 +578,7 @@ MUST_NOT_BE_EMPTY: Final = frozenset(
 OTHERS: Final = {
     "FF_CONFIG": "The settings file, which every command reads. `--config` overrides it.",
     "FF_DEBUG": "If set, the command line prints a traceback with every error.",
+    "DJANGO_SETTINGS_MODULE": "If set, commands that take an app and pool processes set Django up first.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
         "The number of waiting executions, and of finished executions, that `bench growth` uses. Default: "

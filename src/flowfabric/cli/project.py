@@ -110,7 +110,7 @@ def _stores_value(given: dict[str, Any]) -> bool:
 @contextmanager
 def exported(variables: dict[str, str]) -> Iterator[None]:
     """Set environment variables during the block."""
-    earlier = {name: os.environ[name] for name in variables if name in os.environ}
+    earlier = {name: value for name, value in os.environ.items() if name in variables}
     os.environ.update(variables)
     try:
         yield
