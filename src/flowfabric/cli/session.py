@@ -122,13 +122,17 @@ def user_name() -> str:
     return name if name.isprintable() else ascii(name)
 
 
-def stop_on_signals(stop: Callable[[], None]) -> list[signal.Signals]:
+def stop_on_signals(
+    stop: Callable[[], None], is_ending: Callable[[], bool] = lambda: False
+) -> list[signal.Signals]:
     """Install handlers for SIGTERM and SIGINT.
 
     The first signal calls ``stop``, and the second signal cancels the asyncio task that called this function.
 
     Args:
         stop: a function that starts a graceful shutdown.
+        is_ending: a function that says whether the cleanup has begun. A cancellation would cut that short,
+            so it then takes a third signal.
 
     Returns:
         A list to which the signals are appended as they arrive.
@@ -145,7 +149,7 @@ def stop_on_signals(stop: Callable[[], None]) -> list[signal.Signals]:
                 number.name,
             )
             stop()
-        else:
+        elif received[2:] or not is_ending():
             main.cancel()
 
     loop = asyncio.get_running_loop()

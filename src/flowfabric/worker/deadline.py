@@ -26,10 +26,12 @@ class ShutdownDeadline:
 
     Attributes:
         drained_at: the end of the drain on the monotonic clock, or infinity until the shutdown begins.
+        is_handing_over: whether the worker has begun to return its unfinished runs to the queue.
     """
 
     def __init__(self, drain_timeout_s: float) -> None:
         self.drained_at = math.inf
+        self.is_handing_over = False
         self._drain_timeout_s = drain_timeout_s
         self._timeouts: dict[asyncio.Timeout, Callable[[], float]] = {}
 

@@ -369,6 +369,7 @@ class Worker:
         finally:
             if not self._stopping.is_set():
                 self.stop(at_once=True)
+            deadline.is_handing_over = True
             try:
                 async with deadline.limit(lambda: deadline.ends_at, "handing work over"):
                     await self._hand_over()

@@ -101,6 +101,16 @@ def test_a_second_signal_ends_the_worker_at_once(shell: Shell, start_worker: Sta
     assert shell.state(running) == "waiting"
 
 
+def test_a_second_signal_does_not_cut_a_hand_over_short(shell: Shell, start_worker: StartWorker) -> None:
+    worker = start_worker("--lease-ttl", "1h", "--drain-timeout", "100ms")
+    running = shell.submit("hang", 60, "--lane", "slow")
+    until(lambda: shell.state(running) == "active")
+    worker.process.send_signal(signal.SIGTERM)
+    until(lambda: "is stopped: hand_over" in worker.log_text())
+    worker.stop()
+    assert shell.state(running) == "waiting"
+
+
 @pytest.mark.parametrize("kind", ["hang", "hang_in_step"])
 def test_a_handler_that_hangs_in_a_thread_does_not_keep_the_worker(
     shell: Shell, start_worker: StartWorker, kind: str

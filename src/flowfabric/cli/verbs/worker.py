@@ -171,7 +171,7 @@ async def _run_worker(
         "drain_timeout_s": settings["drain_timeout"] and settings["drain_timeout"] / 1_000,
     }
     worker = app.worker(**{name: value for name, value in options.items() if value is not None})
-    stopped = stop_on_signals(worker.stop)
+    stopped = stop_on_signals(worker.stop, lambda: worker.deadline.is_handing_over)
     forced_exit.watch(worker.deadline)
     lanes, concurrency, handlers = worker.options.lanes, worker.options.concurrency, sorted(app.handlers)
     log.info(
@@ -198,6 +198,8 @@ async def _run_worker(
         if error.details.get("field") == "health_listen":
             raise UsageError(str(error)) from error
         raise
+    if stopped[1:]:
+        return INTERRUPTED
     log.info("worker %s stopped%s", worker.instance_id, f" by {stopped[0].name}" if stopped else "")
     if as_json:
         print_json({"stopped": identity})
