@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 async def result_timeout(
     timeout: timedelta | float | None, subject: Callable[[], str]
 ) -> AsyncIterator[None]:
-    """Limit a wait like ``asyncio.timeout``, and say in the error what to check.
+    """Apply a timeout whose ``TimeoutError`` names the run or flow and suggests checking for a worker.
 
     The store is not asked for the cause, because the caller's time is up.
 

@@ -1,4 +1,4 @@
-"""What a pool process does before its calls, so that it works like its worker.
+"""Setup functions that apply a worker's settings in its pool processes.
 
 A pool process imports the application anew, and so lacks whatever its worker has changed in memory.
 """

@@ -73,7 +73,7 @@ def work(arguments: Namespace) -> int:
 
 
 def _relocate(name: str, url: str, namespace: str) -> None:
-    """Give the app in a pool process, which imports it anew, the store and the namespace of its worker."""
+    """Import the app in a pool process, and set its store URL and namespace to the worker's."""
     load_app(name)._relocate(url, namespace)  # noqa: SLF001
 
 
