@@ -43,6 +43,7 @@ from flowfabric.codec.json_form import (
 )
 from flowfabric.codec.json_marks import restore_unset
 from flowfabric.codec.json_scalars import is_scalar, read_scalar
+from flowfabric.codec.long_decimals import with_quoted_decimals
 from flowfabric.codec.type_hints import name_of, signature_of
 from flowfabric.codec.type_shapes import Form, Shape, collection_of, shape_of, subclasses_of
 from flowfabric.core.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET, without_class_tags
@@ -92,6 +93,8 @@ class Reader:
             TypeError, ValueError, RecursionError: the document does not match the type.
             NameError: an annotation uses an undefined name.
         """
+        if self._rounds_decimals:
+            data = with_quoted_decimals(data, self.shape)
         direct = self.direct if checks is _ALL and data.find(CLASS_KEY) < 0 else None
         if direct and not self.shape.records:
             return direct(data)
@@ -107,6 +110,11 @@ class Reader:
         if data.find(UNSET) > 0:
             restore_unset(value, data)
         return value
+
+    @cached_property
+    def _rounds_decimals(self) -> bool:
+        """Whether Pydantic takes part in decoding this type, and so could round a ``Decimal``."""
+        return self.shape.needs_pydantic() or any(map(is_pydantic, self.shape.records))
 
     @cached_property
     def obstacle(self) -> str:
