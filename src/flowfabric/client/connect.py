@@ -29,6 +29,14 @@ if TYPE_CHECKING:
 
 FIRST_KID: Final = "k1"
 
+_simulated_urls: Final[set[str]] = set()
+"""In a pool process, the URLs of the apps that its worker runs in a simulation."""
+
+
+def note_simulated(url: str) -> None:
+    """Keep this pool process from opening the real store of an app that is in a simulation."""
+    _simulated_urls.add(url)
+
 
 async def open_engine(
     url: str,
@@ -40,7 +48,16 @@ async def open_engine(
     metrics: Metrics | None,
     tracing: Tracing | None,
 ) -> AnyEngine:
-    """Create and start an app's engine. The arguments are the same as for ``FlowFabric``."""
+    """Create and start an app's engine. The arguments are the same as for ``FlowFabric``.
+
+    Raises:
+        RuntimeError: this is a pool process, and the app is in a simulation.
+    """
+    if url in _simulated_urls:
+        raise RuntimeError(
+            "This app is in a simulation, which a pool process cannot reach. Return the data from the "
+            "process and submit it in the handler, or test with a real worker."
+        )
     telemetry_layers = [instrument.layer for instrument in (metrics, tracing) if instrument is not None]
     layers = (*layers, *telemetry_layers)
     is_remote = store is None and is_server(url)

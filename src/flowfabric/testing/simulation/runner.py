@@ -11,15 +11,16 @@ import copy
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, cast, overload
 
 from flowfabric import errors, sync
 from flowfabric.app import FlowFabric
-from flowfabric.client.connect import open_engine
+from flowfabric.client.connect import note_simulated, open_engine
 from flowfabric.client.runs import ENDED, Run
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.limits import DAY_MS
@@ -30,6 +31,7 @@ from flowfabric.engine.event_loop import BaseEngine
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.stores.urls import store_for
+from flowfabric.task.process_setup import preparing
 from flowfabric.testing.clock import ClockedStore, ManualClock
 from flowfabric.testing.scratch import scratch_url
 from flowfabric.testing.simulation.activity import Activity
@@ -164,6 +166,7 @@ class Simulation:
         self._clock = ManualClock((now - _EPOCH) // timedelta(milliseconds=1))
         self._activity = Activity(self._refresh_handlers)
         self._exits = AsyncExitStack()
+        self._pool_setups = ExitStack()
         self._changing = asyncio.Lock()
         """The lock held while moving the clock, replacing the worker, or running ``_do_chores``."""
         self._kinds: set[str] | None = None
@@ -314,6 +317,7 @@ class Simulation:
                 alike = next((other for other in self._apps if _layers_of(other) == _layers_of(app)), None)
                 self._apps[app] = await self._engines_for(app) if alike is None else self._apps[alike]
                 app._engines.simulated = self._apps[app][1]
+                self._pool_setups.enter_context(preparing(partial(note_simulated, app.url)))
             await app._run_on_start()
         except BaseException:
             self._app = previous
@@ -339,6 +343,7 @@ class Simulation:
     def _release_apps(self) -> None:
         for app in self._apps:
             app._engines.simulated = None
+        self._pool_setups.close()
 
     async def _start_worker(self) -> None:
         app = self._app
