@@ -97,7 +97,7 @@ class Role(StrEnum):
     CLEANUP = "cleanup"
     """The fact that the waits and children of a failed call were closed and cancelled."""
     FAILED_CLEANUP = "failed_cleanup"
-    """The fact that a call was cleanup code of an attempt that failed, and the call's fingerprint."""
+    """The fact that a call was a failed attempt's reaction to its failure, and the call's fingerprint."""
     DEADLINE = "deadline"
     """The time at which a wait times out."""
     RESTART = "restart"

@@ -139,6 +139,7 @@ class Branch:
             passing through it, as in a ``finally`` block.
         is_unwinding: whether the branch has got, or is about to get, an interrupt from a call.
         begun_at: the value of ``next_tick`` when the branch was started.
+        called_at: the value of ``next_tick`` when the branch last made a journalled call.
         continued_at: the value of ``next_tick`` when the branch last made a journalled call, or last started
             a child branch that has made such a call.
     """
@@ -147,6 +148,7 @@ class Branch:
         "begun",
         "begun_at",
         "begun_by",
+        "called_at",
         "caller",
         "cancel_scopes",
         "continued_at",
@@ -179,7 +181,7 @@ class Branch:
         self.start: tuple[FrameType, object] | None = None
         self.exception: BaseException | None = None
         self.begun_at = next_tick()
-        self.continued_at = 0
+        self.called_at = self.continued_at = 0
         self.begun: dict[str, int] = begun_by.begun if begun_by and begun_by.path == path else {}
         """A mapping from each label to the sequence number of the latest child branch with that label.
 
@@ -223,7 +225,8 @@ class Branch:
 
         From then on, the failures of the branch's earlier calls are considered handled.
         """
-        self.continued_at, branch = next_tick(), self
+        self.called_at = self.continued_at = next_tick()
+        branch = self
         while (parent := branch.begun_by) is not None and parent.continued_at < branch.begun_at:
             parent.continued_at, branch = branch.begun_at, parent
 

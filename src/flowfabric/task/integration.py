@@ -22,6 +22,7 @@ from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.journal.failures import ReturnedFailures
+from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.journal.variants import Nature, Traits, Variant, Variants
 
@@ -190,7 +191,7 @@ class LibraryStep:
         self._runtime, self._journal = runtime, runtime.journal
         self._branch = self._journal.branch()
         self._is_checked = self._branch.is_calling and not self._branch.is_in_step
-        self._key = self._journal.next_key(name, alike=alike)
+        self._key = self._journal.next_key(name, alike=alike, fingerprint=digest_of, arguments=[alike])
         self._failure: Failure | None = None
 
     def recorded(self, returns: type[T]) -> T | BaseException | None:

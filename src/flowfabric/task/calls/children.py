@@ -180,13 +180,13 @@ class Group:
             options["tags"] = lost | (options.get("tags") or {})
         self._handler, self._inputs, self._options = handler, inputs, options
         self._kind = handler if isinstance(handler, str) else handler.kind
-        self._journal_key = runtime.journal.next_key(
+        self.journal_key = runtime.journal.next_key(
             f"{'child' if is_single else 'children'} {self._kind}"[:NAME_CHARS_MAX],
             fingerprint=fingerprint_of_inputs,
             arguments=inputs,
         )
-        self._result_key = attachment_key(self._journal_key, Role.CHILD_RESULT, 0) if is_single else None
-        self._entry_key = self._journal_key
+        self._result_key = attachment_key(self.journal_key, Role.CHILD_RESULT, 0) if is_single else None
+        self._entry_key = self.journal_key
         self._resumes = is_inside_step()
         """Whether to resume the children that were cancelled earlier in this attempt.
 
@@ -198,7 +198,7 @@ class Group:
 
     async def call(self) -> Any:
         """Submit the single child and return its result."""
-        async with self._runtime.journal.call(self._journal_key) as call:
+        async with self._runtime.journal.call(self.journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             self._look_up()
             await call.raise_stored_failure()
@@ -208,7 +208,7 @@ class Group:
     async def start(self) -> None:
         """Submit the single child without waiting for it."""
         self._resumes = False
-        async with self._runtime.journal.call(self._journal_key) as call:
+        async with self._runtime.journal.call(self.journal_key) as call:
             if (entry := self._look_up()) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
             await call.raise_stored_failure()
@@ -216,7 +216,7 @@ class Group:
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
-        async with self._runtime.journal.call(self._journal_key) as call:
+        async with self._runtime.journal.call(self.journal_key) as call:
             call.on_cancel = functools.partial(self._give_up, call)
             recorded = self._look_up()
             failures = await self.stored_failures(call)
@@ -338,8 +338,8 @@ class Group:
 
         If the inputs are in a different order than before, the parent execution is held back.
         """
-        journal, name = self._runtime.journal, self._journal_key[0]
-        entry = journal.find(self._journal_key, Role.CHILDREN)
+        journal, name = self._runtime.journal, self.journal_key[0]
+        entry = journal.find(self.journal_key, Role.CHILDREN)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
         if is_reordered(recorded, self._fingerprint):
@@ -347,7 +347,7 @@ class Group:
                 f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
                 "or take them from the handler's input or from a step's result"
             )
-        journal.guard.compare(self._journal_key, recorded, self._fingerprint)
+        journal.guard.compare(self.journal_key, recorded, self._fingerprint)
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
@@ -376,7 +376,7 @@ class Group:
                 result_name=None if self._result_key is None else self._result_key[0],
                 lineage=() if self.is_detached else current_lineage(),
                 fingerprint=self._fingerprint,
-                role=str(Role.CHILDREN if self._entry_key == self._journal_key else Role.RESUBMISSION),
+                role=str(Role.CHILDREN if self._entry_key == self.journal_key else Role.RESUBMISSION),
                 full_name=runtime.journal.full_name(self._entry_key),
                 follows_state=runtime.journal.has_read_state,
             )

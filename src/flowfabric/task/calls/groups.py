@@ -34,6 +34,7 @@ from flowfabric.task.calls.steps import Invoke, run_step
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Failure
+from flowfabric.task.journal.fingerprints import fingerprint_of_branches, fingerprint_of_step
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:
@@ -52,7 +53,8 @@ async def gather(
 ) -> list[Any]:
     """Implement ``Task.gather``."""
     try:
-        return await Group(runtime, "gather", _starts(branches)).all(return_exceptions=return_exceptions)
+        group = Group(runtime, _starts(branches), runtime.journal.next_key("gather"))
+        return await group.all(return_exceptions=return_exceptions)
     finally:
         _discard(branches)
 
@@ -66,7 +68,9 @@ async def quorum(runtime: Runtime, name: str, k: int, branches: Sequence[Awaitab
             raise arguments.refusal(
                 "k", k, f"a whole number from 1 to {len(branches)}, the number of branches"
             )
-        return await Group(runtime, name, _starts(branches)).first(k)
+        starts = _starts(branches)
+        journal_key = runtime.journal.next_key(name, fingerprint=fingerprint_of_branches, arguments=branches)
+        return await Group(runtime, starts, journal_key).first(k)
     finally:
         _discard(branches)
 
@@ -103,12 +107,11 @@ async def map_items(
     journal = runtime.journal
 
     async def step(item: Any) -> Any:
-        journal_key = journal.next_key(name)
+        bound = functools.partial(function, item)
+        journal_key = journal.next_key(name, fingerprint=fingerprint_of_step, arguments=bound)
         call = journal.call(journal_key)
         try:
-            return await run_step(
-                runtime, journal_key, functools.partial(function, item), options, invoke=invoke, call=call
-            )
+            return await run_step(runtime, journal_key, bound, options, invoke=invoke, call=call)
         except Exception:
             if return_exceptions and call.failure is not None and call.log is not None:
                 call.log.add_failure(call.failure)
@@ -116,10 +119,12 @@ async def map_items(
                 await journal.save(call.log)
             raise
 
-    group = Group(
-        runtime, "map", [functools.partial(step, item) for item in in_order(items, "items")], concurrency
-    )
-    async with journal.call(group.journal_key) as map_call:
+    items = in_order(items, "items")
+    whole = functools.partial(function, items)
+    journal_key = journal.next_key("map", fingerprint=fingerprint_of_step, arguments=whole)
+    group = Group(runtime, [functools.partial(step, item) for item in items], journal_key, concurrency)
+    async with journal.call(journal_key) as map_call:
+        map_call.step = whole
         map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
         await map_call.raise_stored_failure()
         return await group.outcomes(return_exceptions=return_exceptions)
@@ -148,10 +153,14 @@ class Group:
     """
 
     def __init__(
-        self, runtime: Runtime, name: str, starts: Sequence[Start], concurrency: int | None = None
+        self,
+        runtime: Runtime,
+        starts: Sequence[Start],
+        journal_key: JournalKey,
+        concurrency: int | None = None,
     ) -> None:
         self._runtime, self._journal = runtime, runtime.journal
-        self.journal_key: JournalKey = self._journal.next_key(name)
+        self.journal_key = journal_key
         self._branch = self._journal.branch()
         self._path = label_of(self.journal_key)
         self._label = journal_name(self._path, "")

@@ -16,10 +16,11 @@ from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.merge_patch import patch_document
 from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import is_inside_step
+from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable
 
     from flowfabric.task.runtime import Runtime
 
@@ -62,14 +63,16 @@ async def _write_once(
     runtime: Runtime,
     role: Role,
     method: str,
-    keys: Iterable[str],
+    values: Mapping[str, Any],
     write: Callable[[dict[str, Any]], Awaitable[None]],
 ) -> None:
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
     journal, journal_key = runtime.journal, None
     if not is_inside_step():
-        listed = ", ".join(map(repr, sorted(keys)))[: NAME_CHARS_MAX // 2]
-        journal_key = journal.next_key(f"{method} {listed}", alike="from threads")
+        listed = ", ".join(map(repr, sorted(values)))[: NAME_CHARS_MAX // 2]
+        journal_key = journal.next_key(
+            f"{method} {listed}", alike="from threads", fingerprint=digest_of, arguments=values
+        )
     async with (
         journal.unjournalled(method)
         if journal_key is None

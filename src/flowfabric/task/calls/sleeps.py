@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.roles import Role
+from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.waits import Wait
 
 if TYPE_CHECKING:
@@ -15,7 +16,11 @@ if TYPE_CHECKING:
 async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
     """Implement ``Task.sleep``."""
     journal = runtime.journal
-    journal_key = journal.next_key(name, alike=f"{duration_ms} ms")
+    # A sleep that is a branch of a race belongs to that race, whatever its duration is now.
+    fingerprint = None if journal.branch().is_member else digest_of
+    journal_key = journal.next_key(
+        name, alike=f"{duration_ms} ms", fingerprint=fingerprint, arguments=[duration_ms]
+    )
     async with journal.call(journal_key) as call:
         entry = journal.find(journal_key, Role.SLEEP)
         if entry is None:

@@ -115,7 +115,7 @@ async def run_step(
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
-        call.on_cancel = functools.partial(_close_inner_waits, call, journal_key)
+        call.step, call.on_cancel = function, functools.partial(_close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
 
         # Run

@@ -24,6 +24,7 @@ from flowfabric.reruns.branches import current_tries, is_inside_step
 from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.runtime import Runtime
@@ -34,7 +35,12 @@ async def report_usage(
 ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
     """Implement ``Task.report_usage``."""
     journal = runtime.journal
-    journal_key = journal.next_key(f"usage {' '.join(budgets)}", alike=str(sorted(amounts.items())))
+    journal_key = journal.next_key(
+        f"usage {' '.join(budgets)}",
+        alike=str(sorted(amounts.items())),
+        fingerprint=None if is_inside_step() else digest_of,
+        arguments=amounts,
+    )
     if is_inside_step():
         async with journal.unjournalled("usage"):
             # A try that a hand-over cuts short has spent its usage, and no re-run will report that.

@@ -1,49 +1,67 @@
-"""The records of the calls that a failed attempt made while its exception was passing, as in ``finally``.
+"""The records of the calls that a failed attempt made in reaction to its failure.
 
-Such a call has used up a number of its name, which a retry that gets further would give to another call. So
-the end of the attempt marks the record, and from then on:
+These are the calls made while the exception was passing, as in ``finally``, and those that followed a caught
+failure which the retry makes again, as after ``gather(return_exceptions=True)``. Such a call has used up a
+number of its name, which a retry that takes another path would give to another call. So the end of the
+attempt marks the record, and from then on:
 
-- a call with the same name and the same fingerprint takes it, wherever that call comes;
+- a call with the same name, function and fingerprint takes it, wherever that call comes;
 - so does a call with the same name and any arguments, if the retry has failed at the same point;
 - all other calls of that name skip its number;
 - a retry need not reach it.
 
-A branch that the cleanup has started has used up a number too, so such numbers do not count as part of the
-name. The same rules apply to the tries of a step.
+Outside ``except`` and ``finally``, a call of the function that has failed is the next item of a loop, and is
+not marked. A branch that the reaction has started has used up a number too, so such numbers do not count as
+part of the name. The same rules apply to the tries of a step.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
+from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.core.roles import JournalKey, Role, split
 from flowfabric.task.journal.entries import attachment_key
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.entries import Entries
+    from flowfabric.task.journal.failures import Failure
 
 _NUMBER: Final = re.compile(r"(?<=[/\[])\d+")
+_Stored = tuple[str, int, int, int, int, str]
 
 
 class CleanupCall(NamedTuple):
-    """A call that was made during an exception, as its marker stores it."""
+    """A call that was made during an exception or after a failure, as its marker stores it."""
 
     name: str
     ordinal: int
     fingerprint: int
+    function: int
+    """A digest of a step's function, or 0 for any other call."""
     point: int
-    """A digest of the failed calls behind the exception and of the progress so far. 0 if no call failed."""
+    """A digest of the failed calls behind the reaction and of the progress so far. 0 if no call failed."""
     path: str
-    """The path of the branch that had the exception. The call may be in a branch that this one started."""
+    """The path of the branch that reacted. The call may be in a branch that this one started."""
+
+
+class _Made(NamedTuple):
+    """A call of this run, with the exception that was being handled and the value of ``next_tick``."""
+
+    call: CleanupCall
+    branch: Branch
+    error: BaseException | None
+    tick: int
 
 
 class FailedCleanups:
-    """The marked records of one journal, and the calls that this run has made during an exception.
+    """The marked records of one journal, and the calls of this run that may have to be marked.
 
     Attributes:
         marked: the marked calls, by name and ordinal.
@@ -52,16 +70,19 @@ class FailedCleanups:
     def __init__(self, journal: Entries, markers: Iterable[JournalEntry]) -> None:
         self._journal = journal
         self.marked: dict[str, dict[int, CleanupCall]] = {}
-        self._in_branches: dict[str, list[CleanupCall]] = {}
-        """The marked calls in branches that a cleanup has started, by their names without branch numbers."""
+        self._in_branches: dict[tuple[str, int, int], list[CleanupCall]] = {}
+        """The marked calls in branches that a reaction has started, by their signatures."""
+        self._branch_names: set[str] = set()
+        self._offers: dict[str, dict[object, deque[int]]] = {}
+        """By name, the marked ordinals in order, under each of the keys by which ``choose`` finds them."""
         self._taken: dict[str, set[int]] = {}
-        self._made: list[tuple[BaseException, int, CleanupCall]] = []
+        self._made: list[_Made] = []
         for marker in markers:
-            self._add(CleanupCall(*journal.value_of(marker, tuple[str, int, int, int, str])))
+            self._add(CleanupCall(*journal.value_of(marker, _Stored)))
 
     def concerns(self, name: str) -> bool:
         """Return whether a call with this name may have to take or skip a marked record."""
-        return name in self.marked or (bool(self._in_branches) and _unnumbered(name) in self._in_branches)
+        return name in self.marked or (bool(self._branch_names) and _unnumbered(name) in self._branch_names)
 
     def choose(self, call: CleanupCall, *, takes_any: bool) -> tuple[JournalKey, int]:
         """Return the journal key for a call, and its name's new count of used ordinals.
@@ -73,65 +94,101 @@ class FailedCleanups:
         name, count, marked = call.name, call.ordinal, self.marked.get(call.name, {})
         while count in marked:
             count += 1
-        passed = [marked[ordinal] for ordinal in sorted(marked) if ordinal < count]
-        passed = [one for one in passed if one.ordinal not in self._taken.get(name, ())]
-        same = [one for one in passed if one.fingerprint == call.fingerprint]
-        same = same or [one for one in passed if takes_any or (call.point and one.point == call.point)]
-        if not same and call.fingerprint and (name, count) not in self._journal.recorded:
-            same = [
-                one
-                for one in self._in_branches.get(_unnumbered(name), ())
-                if one.fingerprint == call.fingerprint and one.name != name and name.startswith(one.path)
-                if one.ordinal not in self._taken.get(one.name, ())
-            ]
-        if not same:
-            return (name, count), count + 1
-        taken = same[0]
-        self._taken.setdefault(taken.name, set()).add(taken.ordinal)
-        # After another name's record the call's own number stays free, so that a re-run chooses the same.
-        return (taken.name, taken.ordinal), count + (taken.name != name)
+        taken, offers = self._taken.setdefault(name, set()), self._offers_of(name)
+        for key in ((call.fingerprint, call.function), None if takes_any else call.point):
+            ordinals = offers.get(key, deque())
+            while ordinals and ordinals[0] in taken:
+                ordinals.popleft()
+            if ordinals and ordinals[0] < count:
+                taken.add(ordinals[0])
+                return (name, ordinals[0]), count
+        if call.fingerprint and self._in_branches and (name, count) not in self._journal.recorded:
+            for one in self._in_branches.get(_signature(call), ()):
+                taken = self._taken.setdefault(one.name, set())
+                if one.name != name and name.startswith(one.path) and one.ordinal not in taken:
+                    taken.add(one.ordinal)
+                    # The call's own number stays free, so that a re-run chooses the same.
+                    return (one.name, one.ordinal), count + 1
+        return (name, count), count + 1
 
-    def note_call(self, error: BaseException, tick: int, call: CleanupCall) -> None:
-        """Remember a call that the handler has made while it was handling an exception."""
-        self._made.append((error, tick, call))
+    def note_call(self, call: CleanupCall, branch: Branch, error: BaseException | None, tick: int) -> None:
+        """Remember a call that the handler has made after a failure, or while it was handling ``error``."""
+        self._made.append(_Made(call, branch, error, tick))
 
     def rewind(self, name: str) -> None:
         """Offer a name's records again, to the next try of a step."""
         self._taken.pop(name, None)
+        self._offers.pop(name, None)
 
     async def mark(
-        self,
-        path: str,
-        reasons: Sequence[BaseException],
-        failed_at: int | None,
-        retried: Container[JournalKey],
+        self, path: str, reasons: Sequence[BaseException], failed_at: int | None, retried: Sequence[Failure]
     ) -> None:
-        """Mark the calls that were made during the exception that has ended an attempt, or a step's try.
+        """Mark the reactions to the failure that has ended an attempt, or a step's try.
 
         Args:
             path: the prefix of the names inside that step, or an empty string.
             reasons: that exception, and the exceptions that led to it.
             failed_at: the value of ``next_tick`` after which a cancellation is part of the failure, if any.
-            retried: the failed calls that are made again. Those keep their place.
+            retried: the failures whose calls are made again. Those calls keep their place.
         """
-        ids, writes = set(map(id, reasons)), []
-        for error, tick, call in self._made:
+        journal, ids, writes = self._journal, set(map(id, reasons)), []
+        retried_keys = {failure.journal_key for failure in retried}
+        looping = {
+            part for failure in retried for part in (failure.function, split(failure.journal_key[0])[1])
+        }
+        informed = {branch: failure.tick for failure in reversed(retried) for branch in failure.witnesses}
+        for made in self._made:
+            call, error = made.call, made.error
             is_cancelled = isinstance(error, asyncio.CancelledError) and failed_at is not None
-            is_cleanup = not ids.isdisjoint(_contexts(error)) or (is_cancelled and tick > (failed_at or 0))
-            is_inside = self._journal.full_names.get(call.name, call.name).startswith(path)
+            is_cleanup = not ids.isdisjoint(_contexts(error)) or (
+                is_cancelled and made.tick > (failed_at or 0)
+            )
+            is_later = (call.function or split(call.name)[1]) not in looping and _follows(made, informed)
+            is_inside = journal.full_names.get(call.name, call.name).startswith(path)
             journal_key = call.name, call.ordinal
-            is_new = journal_key not in retried and call.ordinal not in self.marked.get(call.name, ())
-            if is_cleanup and is_inside and is_new:
+            is_new = journal_key not in retried_keys and call.ordinal not in self.marked.get(call.name, ())
+            if (is_cleanup or is_later) and is_inside and is_new:
                 self._add(call)
-                writes.append((attachment_key(journal_key, Role.FAILED_CLEANUP, 0), tuple(call)))
-        await asyncio.gather(
-            *(self._journal.record_marker(marker, Role.FAILED_CLEANUP, call) for marker, call in writes)
-        )
+                marker = attachment_key(journal_key, Role.FAILED_CLEANUP, 0)
+                # The codecs apply, because short arguments could be guessed from their fingerprint.
+                writes.append(journal.record_result(marker, Role.FAILED_CLEANUP, tuple(call), _Stored))
+        await asyncio.gather(*writes)
 
     def _add(self, call: CleanupCall) -> None:
         self.marked.setdefault(call.name, {})[call.ordinal] = call
+        self._offers.pop(call.name, None)
         if split(call.name)[0] != call.path:
-            self._in_branches.setdefault(_unnumbered(call.name), []).append(call)
+            self._in_branches.setdefault(_signature(call), []).append(call)
+            self._branch_names.add(_unnumbered(call.name))
+
+    def _offers_of(self, name: str) -> dict[object, deque[int]]:
+        if name not in self._offers:
+            offers = self._offers[name] = defaultdict(deque)
+            for ordinal, call in sorted(self.marked.get(name, {}).items()):
+                for key in ((call.fingerprint, call.function), None, *filter(None, [call.point])):
+                    offers[key].append(ordinal)
+        return self._offers[name]
+
+
+def _follows(made: _Made, informed: Mapping[Branch, int]) -> bool:
+    """Return whether a call's branch knew of a failure, or was started by a branch that did.
+
+    Args:
+        made: the call.
+        informed: for each branch that knew of a failure, the value of ``next_tick`` since which it did.
+    """
+    tick = made.tick
+    for branch in made.branch.lineage():
+        if branch.gate is not made.branch.gate:
+            break
+        if informed.get(branch, tick) < tick:
+            return True
+        tick = branch.begun_at
+    return False
+
+
+def _signature(call: CleanupCall) -> tuple[str, int, int]:
+    return _unnumbered(call.name), call.fingerprint, call.function
 
 
 def _unnumbered(name: str) -> str:

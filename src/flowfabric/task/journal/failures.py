@@ -50,6 +50,8 @@ class Failure:
         key: the call's key in the event order.
         position: the call's position in the event order. If the call is not stored in that order, this is the
             position that it would have.
+        function: the digest of a step's function, or 0 for any other call.
+        witnesses: the call's branch, and those of its ancestors that were only waiting for it.
     """
 
     journal_key: JournalKey
@@ -65,6 +67,8 @@ class Failure:
     ran: tuple[float, float] | None = None
     key: str = ""
     position: int = 0
+    function: int = 0
+    witnesses: Sequence[Branch] = ()
     tick: int = field(default_factory=next_tick)
 
     def timing(self) -> dict[str, int]:
@@ -76,6 +80,13 @@ class Failure:
             "took_ms": round((ended - began) * 1_000),
             "age_ms": round((time.monotonic() - ended) * 1_000),
         }
+
+    def note_witnesses(self) -> None:
+        """Note which branches learn of the failure, at the moment at which it is delivered."""
+        witnesses = [self.branch]
+        while (parent := witnesses[-1].begun_by) is not None and parent.called_at < witnesses[-1].begun_at:
+            witnesses.append(parent)
+        self.witnesses = witnesses
 
     @property
     def is_handled(self) -> bool:

@@ -1,16 +1,18 @@
 """Call fingerprints: digests of a call's name and of the plain data among its arguments.
 
 ``JournalGuard`` compares fingerprints to detect a recorded result that is returned to the wrong call.
-A fingerprint selects an entry only among those of a failed attempt's cleanup; see ``failed_cleanups``.
+A fingerprint selects an entry only among a failed attempt's reactions; see ``failed_cleanups``.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import inspect
 from contextlib import suppress
+from datetime import datetime, timedelta
 from itertools import islice
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
 _ORDER_BITS: Final = 24
 _ITEMS_MAX: Final = 100
+_DEPTH_MAX: Final = 2
 
 
 def _plain(value: Any) -> Any:
@@ -56,6 +59,46 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
     """Return a step's fingerprint."""
     return fingerprint_of(name, function)[0]
+
+
+def function_digest(call: functools.partial[Any]) -> int:
+    """Return a digest that tells a step's function from others, and survives the edits of a deployment."""
+    return digest_of("function", _identity(call.func))
+
+
+def fingerprint_of_branches(name: str, branches: Sequence[Any]) -> int:
+    """Return the fingerprint of a race, from the functions and the arguments of its coroutines.
+
+    Numbers and times are left out, because a timeout is often computed from the clock.
+    """
+    parts: list[Any] = []
+    for branch in filter(inspect.iscoroutine, branches):
+        parts.append(branch.__qualname__)
+        for value in inspect.getcoroutinelocals(branch).values():
+            if isinstance(value, (FunctionType, functools.partial)):
+                parts.append(_identity(value))
+            elif not isinstance(value, (int, float, timedelta, datetime)):
+                # A call of `task` that has its journal key already is identified by it.
+                parts.append(digest_of(name, [_head(inspect.getattr_static(value, "journal_key", value))]))
+    return digest_of(name, parts)
+
+
+def _identity(function: Any, depth: int = _DEPTH_MAX) -> list[Any]:
+    """Return a function's name and those of the functions that it wraps. A lambda is known by its code."""
+    if isinstance(function, functools.partial):
+        return _identity(function.func, depth)
+    name = getattr(function, "__name__", None)
+    parts: list[Any] = [name if isinstance(name, str) else type(function).__name__]
+    if not isinstance(function, FunctionType):
+        return parts
+    if name == "<lambda>":
+        code = function.__code__
+        parts += [code.co_names, code.co_freevars, [one for one in code.co_consts if type(one) in _SCALARS]]
+    for cell in (depth and function.__closure__) or ():
+        with suppress(ValueError):  # a closure variable may not be assigned yet
+            if isinstance(cell.cell_contents, (FunctionType, MethodType)):
+                parts.append(_identity(cell.cell_contents, depth - 1))
+    return parts
 
 
 def _head(value: Any) -> Any:

@@ -18,6 +18,7 @@ from flowfabric.task.journal.fingerprints import digest_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.calls import Timer
     from flowfabric.reruns.gate import Gate
 
@@ -127,6 +128,7 @@ class GateLog:
         """Register a call's failure after its exception has been delivered to the handler or step."""
         delivered = self._order.delivered
         failure.position = len(delivered) - bool(delivered and delivered[-1].key == failure.key)
+        failure.note_witnesses()
         self._failures.append(failure)
         if failure.stored is not None:
             self._unstored.append(failure)
@@ -249,6 +251,19 @@ class GateLog:
         ids = set(map(id, reasons))
         failed = sorted(failure.journal_key for failure in self._failures if id(failure.error) in ids)
         return digest_of("point", failed and [failed, self.returned])
+
+    def latest_point(self) -> int:
+        """Return a digest of the progress and of the calls that have failed so far."""
+        return digest_of("point", [len(self._failures), self._failures[-1].journal_key, self.returned])
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether a call has failed in this run."""
+        return bool(self._failures)
+
+    def has_failed_before(self, branch: Branch) -> bool:
+        """Return whether a branch behind this log's gate was started after a call had failed."""
+        return branch.gate is self.gate and self.has_failures and self._failures[0].tick < branch.begun_at
 
     def retried_failures(self, reasons: Sequence[BaseException]) -> list[Failure]:
         """Return the failures whose calls a retry makes again, if these exceptions have ended the attempt."""

@@ -17,7 +17,7 @@ import hashlib
 import math
 import sys
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
@@ -37,6 +37,7 @@ from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.journal.failed_cleanups import CleanupCall, FailedCleanups
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
+from flowfabric.task.journal.fingerprints import function_digest
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
@@ -168,9 +169,9 @@ class Journal(Entries):
             alike: a text that is equal for interchangeable uses of the name, such as sleeps of the same
                 duration. If the call has no reproducible order, the text is appended to the name to tell
                 different uses apart.
-            fingerprint: for a call with an effect, the function that hashes its journal name and arguments.
-                It is needed only for cleanup code; see ``failed_cleanups``.
-            arguments: the arguments to hash.
+            fingerprint: the function that hashes the call's journal name and arguments, unless the name alone
+                says what the call does. It is needed only after a failure; see ``failed_cleanups``.
+            arguments: the arguments to hash, or a step's function with its arguments.
 
         Raises:
             JournalMismatch: the name was already used, and a re-run may make those uses in another order.
@@ -206,10 +207,12 @@ class Journal(Entries):
         journal_key, count = (stored, ordinal), ordinal + 1
         if fingerprint is not None:
             error = sys.exception() or branch.exception
-            if error is not None or (self._cleanups is not None and self._cleanups.concerns(stored)):
-                journal_key, count = self._cleanup_key(
-                    journal_key, fingerprint(stored, arguments), branch, error
-                )
+            log = self.logs.get(branch.gate) if self._origins and branch.gate is not None else None
+            may_react = error is not None or (log is not None and log.has_failures)
+            if may_react or (self._cleanups is not None and self._cleanups.concerns(stored)):
+                function = function_digest(arguments) if isinstance(arguments, partial) else 0
+                call = CleanupCall(*journal_key, fingerprint(stored, arguments), function, 0, "")
+                journal_key, count = self._cleanup_key(call, branch, error, may_react=may_react)
         self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
@@ -222,18 +225,24 @@ class Journal(Entries):
         return stored, self.ordinals.get(stored, 0)
 
     def _cleanup_key(
-        self, journal_key: JournalKey, fingerprint: int, branch: Branch, error: BaseException | None
+        self, call: CleanupCall, branch: Branch, error: BaseException | None, *, may_react: bool
     ) -> tuple[JournalKey, int]:
-        """Return the key of a call that is cleanup code or has such a call's name, and the new count."""
+        """Return the key of a possible reaction, or of a call with a reaction's name, and the new count."""
         cleanups = self._cleanups = self._cleanups or FailedCleanups(self, ())
         log = None if branch.gate is None else self.logs.get(branch.gate)
-        point = 0 if error is None or log is None else log.point_of(self._reasons_of(error))
-        while branch.exception is not None and branch.begun_by is not None:
-            branch = branch.begun_by
-        call = CleanupCall(*journal_key, fingerprint, point, branch.path)
-        journal_key, count = cleanups.choose(call, takes_any=error is not None and self.repeats_failures)
-        if error is not None and self.claim.journal_format >= FORMAT_4:
-            cleanups.note_call(error, next_tick(), call._replace(name=journal_key[0], ordinal=journal_key[1]))
+        point, reacting = 0, branch
+        if log is not None and may_react:
+            point = log.latest_point() if error is None else log.point_of(self._reasons_of(error))
+        while reacting.begun_by is not None and (
+            reacting.exception is not None or (log is not None and log.has_failed_before(reacting))
+        ):
+            reacting = reacting.begun_by
+        call = call._replace(point=point, path=reacting.path)
+        journal_key, count = cleanups.choose(call, takes_any=may_react and self.repeats_failures)
+        if may_react and self.claim.journal_format >= FORMAT_4:
+            cleanups.note_call(
+                call._replace(name=journal_key[0], ordinal=journal_key[1]), branch, error, next_tick()
+            )
         return journal_key, count
 
     def rewind(self, names: set[str]) -> None:
@@ -402,7 +411,7 @@ class Journal(Entries):
                     # This comes first, because the retry markers let a re-run get further.
                     retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self._cleanups.mark(path, reasons, failed_at, {one.journal_key for one in retried})
+                    await self._cleanups.mark(path, reasons, failed_at, retried)
                 await log.end_attempt(reasons)
             elif self._cleanups is not None and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
@@ -442,6 +451,8 @@ class JournalCall(Call):
     on_handled: Cleanup | None = None
     ran: tuple[float, float] | None = None
     """See ``Failure.ran``."""
+    step: partial[Any] | None = None
+    """The function of a step, with its arguments."""
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -551,6 +562,7 @@ class JournalCall(Call):
     def _report_failure(self) -> None:
         if self.failure is not None:
             self.failure.key, self.failure.tick = self.gated.key, next_tick()
+            self.failure.function = 0 if self.step is None else function_digest(self.step)
             if self.log is not None and self._outer is None:
                 self.log.add_failure(self.failure)
 
