@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from flowfabric.reruns.awaits import Join
 
+DELAY_S_MAX: Final = 100 * 365 * 86_400
+"""The longest delay that the journal records for a timer. It stands for ``math.inf`` too."""
 REPEATS_MAX: Final = 1_000
 """The maximum number of timers and progress reports to track between two journalled calls of a branch.
 
@@ -185,7 +187,7 @@ class Timer:
     ) -> None:
         self.kind = kind
         self.branch = branch
-        self.delay_s = delay_s
+        self.delay_s = delay_s = min(delay_s, DELAY_S_MAX)
         self.fire = fire
         self.owners = owners
         self.task = asyncio.current_task()
@@ -217,7 +219,7 @@ class Timer:
 
     @property
     def _delay_ms(self) -> int:
-        return round(min(max(self.delay_s, 0), 1e12) * 1_000)
+        return round(max(self.delay_s, 0) * 1_000)
 
     def cancel(self) -> None:
         """Cancel the timer."""
