@@ -244,10 +244,12 @@ class Line:
     or wait, which is called the anchor.
     """
 
-    __slots__ = ("_uses", "anchor", "readings", "repeats", "tasks", "timeouts")
+    __slots__ = ("_uses", "anchor", "called_at", "readings", "repeats", "tasks", "timeouts")
 
     def __init__(self, anchor: str) -> None:
         self.tasks = 0
+        self.called_at = 0
+        """The value of ``next_tick`` at the latest journalled call that has kept the anchor."""
         self.restart(anchor)
 
     def restart(self, anchor: str | None) -> None:

@@ -147,6 +147,8 @@ class Gate:
                 self.called_at = next_tick()
                 if ahead:
                     self._expected.passed_anchors.add(line.anchor)
+            elif not code.run.has_old_order:
+                line.called_at = next_tick()
             line.restart(None if call.is_optional else call.key)
             self._arrivals.looking.add(call)
         elif self._extender.is_catching_up:

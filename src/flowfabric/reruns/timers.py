@@ -57,8 +57,10 @@ class Timers:
         if self.pending.get(timer.key) is not timer:
             return False
         del self.pending[timer.key]
-        if timer.activity == self._code.activity:
-            self._code.line(timer.branch.path).return_key(timer.kind, timer.key)
+        line = self._code.line(timer.branch.path)
+        # A re-run sets a timer around a call again, and it must not find a later timer's deadline.
+        if timer.activity == self._code.activity and line.called_at < timer.set_at:
+            line.return_key(timer.kind, timer.key)
         return True
 
     def fire(self, timer: Timer, position: int) -> None:
