@@ -103,9 +103,11 @@ class Try(CancelScope):
         in_transaction: whether a function of ``once`` is running in this try.
         has_committed: whether a function of ``once`` has succeeded in this try.
         has_ended: whether the step's function has returned, failed or been abandoned.
+        timeout: the ``StepTimeout`` that outlasts suspensions, while a try with a timeout runs.
     """
 
     in_transaction = has_committed = has_ended = False
+    timeout: Any = None
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:
         super().__init__()

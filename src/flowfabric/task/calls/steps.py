@@ -41,6 +41,7 @@ from flowfabric.task.journal.failures import is_out_of_budget, leaves
 from flowfabric.task.journal.fingerprints import fingerprint_of
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
+from flowfabric.task.journal.step_timeouts import StepTimeout
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
 
@@ -277,6 +278,8 @@ class Tries:
         # Run a sync function in a separate thread. Otherwise it would block, and the timeout could not fire.
         invoke = None if inspect.iscoroutinefunction(function) else run_branch_in_thread
         limit = asyncio.timeout(timeout_ms / 1_000)
+        if self._journal.claim.journal_format >= FORMAT_4:
+            self._try.timeout = StepTimeout(self._journal, limit, self._journal_key, self._try.index)
         try:
             async with limit:
                 return await self._call_function(function, gate, invoke)
@@ -286,6 +289,8 @@ class Tries:
             raise TimeoutError(
                 f"the step took longer than its timeout of {timeout_ms / 1_000:g} s"
             ) from error
+        finally:
+            self._try.timeout = None
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
         """Call the step's function in a new branch, with its own ``Gate`` to order the calls inside the step.

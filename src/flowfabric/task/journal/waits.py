@@ -39,7 +39,7 @@ from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
 from flowfabric.reruns.awaits import Join, State
 from flowfabric.reruns.background import busy_branch_names, has_background_calls
-from flowfabric.reruns.branches import Member, Try, current_cancel_scopes
+from flowfabric.reruns.branches import Member, Try, current_cancel_scopes, current_tries
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -132,6 +132,8 @@ class Wait:
         self.caller = call.task
         self.over = Join()
         self.is_new = True
+        self.tries = () if headroom is not None or not call.branch.is_in_step else current_tries()
+        """The tries whose timeouts keep running during the wait. A wait for a budget does not count."""
 
     @property
     def needs_store(self) -> bool:
@@ -256,6 +258,9 @@ class Waits:
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         for gate in self._journal.logs:
             gate.apply_deadlines()
+        timeouts = {one.timeout: None for wait in waits for one in wait.tries if one.timeout is not None}
+        if timeouts and [timeout for timeout in timeouts if timeout.apply(self._run.loop.time())]:
+            return POLL_S_MIN  # The try is being cancelled.
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
 
@@ -263,6 +268,8 @@ class Waits:
         for gate_log in list(self._journal.logs.values()):
             await gate_log.save()
         instants += await self._record_timers()
+        for timeout in timeouts:
+            instants.append(await timeout.record(self._run.loop.time()))
         if self._stayed_at > -math.inf and instants and min(instants) <= await self._journal.now():
             return await self._stay(waits, POLL_S_MIN)
         async with self._leased.lease.releasing():

@@ -1,0 +1,56 @@
+"""The timeouts of steps whose functions wait, which must keep running while the handler is suspended.
+
+A try's deadline is recorded before its first suspension. It applies again only once the try is waiting, so a
+re-run never interrupts code that an earlier run has finished in time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING
+
+from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role
+from flowfabric.reruns.branches import current_tries
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from flowfabric.task.journal.entries import Entries
+
+
+class StepTimeout:
+    """The timeout of the try that is about to begin.
+
+    Args:
+        entries: the journal.
+        limit: the timeout in memory, which cancels the try.
+        journal_key: the step's journal key.
+        index: the number of the try.
+    """
+
+    def __init__(self, entries: Entries, limit: asyncio.Timeout, journal_key: JournalKey, index: int) -> None:
+        claim = entries.claim
+        series = claim.execution_id, claim.replay_count, claim.retry_count
+        identity = series, [enclosing.index for enclosing in current_tries()], journal_key, index
+        digest = hashlib.blake2b(ascii(identity).encode(), digest_size=8).hexdigest()
+        self._entries, self._limit = entries, limit
+        self._journal_key = f"{ORDER_PREFIX}timer {digest}", 0
+
+    async def record(self, loop_time: float) -> int:
+        """Return the try's deadline by the store's clock, after recording it unless an earlier run has."""
+        entry = self._entries.recorded.get(self._journal_key)
+        if entry is None:
+            left_ms = round(((self._limit.when() or 0) - loop_time) * 1_000)
+            due_at = await self._entries.now() + max(left_ms, 0)
+            entry = await self._entries.record_sleep(self._journal_key, Role.TIMER, due_at)
+        return entry.wake_at or 0
+
+    def apply(self, loop_time: float) -> bool:
+        """Shorten the timeout to the recorded deadline, if there is one. Return whether it is over."""
+        if self._limit.expired():
+            return True
+        if (entry := self._entries.recorded.get(self._journal_key)) is None:
+            return False
+        left_s = ((entry.wake_at or 0) - self._entries.now_ms) / 1_000
+        self._limit.reschedule(min(loop_time + left_s, self._limit.when() or 0))
+        return left_s <= 0

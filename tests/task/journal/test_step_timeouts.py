@@ -1,0 +1,71 @@
+"""A step's timeout keeps running while its function waits."""
+
+from datetime import timedelta
+
+import pytest
+
+from flowfabric import SyncTask, Task
+
+HOUR = timedelta(hours=1)
+
+
+async def poll(task):
+    for _ in range(10):
+        await task.sleep(HOUR / 4)
+
+
+WAITS = {
+    "signal": lambda task: task.wait_for_signal("paid"),
+    "sleep": lambda task: task.sleep(2 * HOUR),
+    "child": lambda task: task.call("slow"),
+    "member": lambda task: task.gather(task.wait_for_signal("paid"), task.sleep(2 * HOUR)),
+    "inner step": lambda task: task.step("inner", poll, task),
+    "several waits": poll,
+}
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+@pytest.mark.parametrize("wait", WAITS)
+async def test_each_try_of_a_waiting_step_times_out(ff, sim, wait, retries):
+    @ff.handler
+    async def slow(task: Task):
+        await task.wait_for_signal("never")
+
+    @ff.handler
+    async def order(task: Task):
+        async def work():
+            await WAITS[wait](task)
+            await task.wait_for_signal("never")
+
+        with pytest.raises(TimeoutError, match="its timeout of 3600 s"):
+            await task.with_options(timeout=HOUR, retries=retries, backoff=0).step("work", work)
+        await task.step("after", int)
+
+    began, run = sim.now, await ff.submit(order)
+    await run.result()
+    assert abs(sim.now - began - (1 + retries) * HOUR) < HOUR / 10
+    assert not await ff.runs(kind="slow", state="suspended").count()
+
+
+async def test_a_sync_step_times_out_too(ff, sim):
+    @ff.handler
+    def order(task: SyncTask):
+        with pytest.raises(TimeoutError, match="its timeout"):
+            task.with_options(timeout=HOUR).step("work", lambda: task.wait_for_signal("paid"))
+
+    await (await ff.submit(order)).result()
+
+
+async def test_a_wait_that_ended_in_time_counts_although_the_worker_is_late(ff, sim):
+    @ff.handler
+    async def order(task: Task):
+        async def work():
+            await task.sleep(HOUR / 2)
+            return "done"
+
+        return await task.with_options(timeout=HOUR).step("work", work)
+
+    run = await ff.submit(order)
+    await sim.settle()
+    await sim.outage(2 * HOUR)
+    assert await run.result() == "done"
