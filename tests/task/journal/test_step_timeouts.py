@@ -1,10 +1,11 @@
 """A step's timeout keeps running while its function waits."""
 
+import asyncio
 from datetime import timedelta
 
 import pytest
 
-from flowfabric import SyncTask, Task
+from flowfabric import RunFailed, SyncTask, Task
 
 HOUR = timedelta(hours=1)
 
@@ -69,3 +70,12 @@ async def test_a_wait_that_ended_in_time_counts_although_the_worker_is_late(ff, 
     await sim.settle()
     await sim.outage(2 * HOUR)
     assert await run.result() == "done"
+
+
+async def test_a_lambda_that_needs_the_event_loop_is_told_why_it_has_none(ff, sim):
+    @ff.handler
+    async def order(task: Task):
+        await task.with_options(timeout=HOUR).step("work", lambda: asyncio.get_running_loop().time())
+
+    with pytest.raises(RunFailed, match="async def"):
+        await (await ff.submit(order)).result()

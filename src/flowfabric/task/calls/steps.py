@@ -289,6 +289,13 @@ class Tries:
             raise TimeoutError(
                 f"the step took longer than its timeout of {timeout_ms / 1_000:g} s"
             ) from error
+        except RuntimeError as error:
+            if invoke is not None and "event loop" in str(error):
+                error.add_note(
+                    "A plain function with a timeout runs in a thread. Define it with `async def` to use the "
+                    "event loop."
+                )
+            raise
         finally:
             self._try.timeout = None
 
