@@ -23,6 +23,7 @@ from flowfabric.reruns.awaits import (
     state_of,
     waits_for_framework,
 )
+from flowfabric.reruns.calls import engine_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
@@ -272,6 +273,12 @@ class HandlerRun(ABC):
             still = still + 1 if moves == self.moves else 0
             if still == STILL_ITERATIONS:
                 return
+
+    async def deliver_cancellations(self) -> None:
+        """Let the branches that have just been cancelled unwind, so that their calls are given up."""
+        if any(task.cancelling() for task in self._branches):
+            with engine_code():
+                await self.settle()
 
     def is_branch(self, caller: object) -> bool:
         """Return whether a caller is an asyncio task that the handler has started."""

@@ -314,6 +314,8 @@ class Tries:
         try:
             value = function() if invoke is None else await invoke(function)
             value = await value if inspect.isawaitable(value) else value
+            if gate.log is not None and gate.code.branches:
+                await self._journal.run.deliver_cancellations()
             has_failed = False
             return value
         finally:

@@ -422,6 +422,8 @@ class Journal(Entries):
 
         Once the handler returns, all of its failures are considered handled.
         """
+        if self.root_log.gate.code.branches:
+            await self.run.deliver_cancellations()
         if self.root_log.has_cleanups:
             self.root.continued_at = next_tick()
             with engine_code():
