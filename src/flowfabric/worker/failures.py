@@ -91,12 +91,21 @@ def held_back_reason(error: BaseException) -> str | None:
 
 def describe(error: BaseException) -> str:
     """Describe an exception and its causes, outermost first, including the members of exception groups."""
+    return printable(_describe_chain(error, set()))
+
+
+def _describe_chain(error: BaseException, seen: set[int]) -> str:
+    """Describe the exceptions of a chain that are not in ``seen``. A group may be its member's context."""
     parts: list[str] = []
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, RemoteTraceback) and len(parts) < CAUSES_MAX:
-        parts.append(_format_exception(cause))
-        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
-    return printable(": ".join(parts))
+        if id(cause) in seen or len(seen) >= CAUSES_MAX**2:
+            break
+        seen.add(id(cause))
+        parts.append(_format_exception(cause, seen))
+        hidden = None if cause.__suppress_context__ else cause.__context__
+        cause = hidden if cause.__cause__ is None else cause.__cause__
+    return ": ".join(parts)
 
 
 def warn_of_swallowed_interrupt(claim: ClaimedWork, error: BaseException | None) -> None:
@@ -135,13 +144,14 @@ def traceback_of(error: BaseException) -> str:
     return data.decode(errors="ignore")
 
 
-def _format_exception(error: BaseException) -> str:
+def _format_exception(error: BaseException, seen: set[int]) -> str:
     try:
         text = "".join(traceback.format_exception_only(error)).strip()
     except Exception:  # noqa: BLE001 - fall back to the class name if formatting fails
         text = type(error).__name__
     if isinstance(error, BaseExceptionGroup):
-        text += ": " + "; ".join(describe(member) for member in error.exceptions[:CAUSES_MAX])
+        members = [_describe_chain(member, seen) for member in error.exceptions[:CAUSES_MAX]]
+        text += ": " + "; ".join(filter(None, members)) if any(members) else ""
     return text
 
 
