@@ -26,3 +26,35 @@ async def test_a_member_that_is_raised_out_of_its_group_fails_the_run_once(ff, s
     with pytest.raises(RunFailed, match="KeyError: 'sku'"):
         await (await ff.submit(order)).result(timeout=10)
     assert did == ["fetch"]
+
+
+@dataclasses.dataclass(frozen=True)
+class Declined(Exception):
+    code: int
+
+
+def decline(*_):
+    raise Declined(402)
+
+
+CALLS = {
+    "step": lambda task: task.step("charge", decline),
+    "retried step": lambda task: task.with_options(retries=1, timeout=60).step("charge", decline),
+    "gather": lambda task: task.gather(task.step("charge", decline)),
+    "map": lambda task: task.map(decline, [1]),
+    "notify": lambda task: task.wait_for_approval(of=["ana"], notify=decline),
+}
+
+
+@pytest.mark.parametrize("how", CALLS)
+async def test_a_frozen_exception_keeps_its_class(ff, sim, did, how):
+    @ff.handler
+    async def order(task: Task):
+        try:
+            await CALLS[how](task)
+        except Declined as error:
+            did.append(error.code)
+        await task.sleep(60)
+
+    await (await ff.submit(order)).result()
+    assert set(did) == {402}

@@ -11,7 +11,7 @@ import asyncio
 import math
 import time
 from abc import ABC, abstractmethod
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -24,9 +24,10 @@ from flowfabric.reruns.awaits import (
     waits_for_framework,
 )
 from flowfabric.reruns.calls import engine_code
+from flowfabric.util.blocks import block
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
+    from collections.abc import Callable, Container, Coroutine, Generator, Iterable
 
 
 STILL_ITERATIONS: Final = 2
@@ -236,8 +237,8 @@ class HandlerRun(ABC):
         if self.changed is not None:
             self.changed.set()
 
-    @contextmanager
-    def in_step(self, caller: object) -> Iterator[None]:
+    @block
+    def in_step(self, caller: object) -> Generator[None, None, None]:
         """Prevent the handler from being suspended while ``caller`` is inside the ``with`` block.
 
         This context manager may be used from any thread.

@@ -18,14 +18,15 @@ import sys
 import threading
 import zlib
 from abc import abstractmethod
-from collections.abc import Coroutine
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Coroutine, Generator
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of
 from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
+from flowfabric.util.blocks import block
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -427,8 +428,8 @@ def begin_member(
     return task
 
 
-@contextmanager
-def recording() -> Iterator[None]:
+@block
+def recording() -> Generator[None, None, None]:
     """Protect a journal write inside the ``with`` block from cancellation.
 
     A race or other group that is decided meanwhile does not cancel the writing branch until the block ends.
@@ -492,8 +493,8 @@ def call_as_branch_owner(function: Callable[..., Any], *arguments: Any) -> Any:
     return function(*arguments)
 
 
-@contextmanager
-def framework_branch(parent: Branch, path: str, framework: Framework) -> Iterator[None]:
+@block
+def framework_branch(parent: Branch, path: str, framework: Framework) -> Generator[None, None, None]:
     """Enter a branch for a framework that calls ``Task`` methods from its own asyncio tasks.
 
     Those tasks change between versions of the framework, so they all share the branch path ``path``. While

@@ -13,8 +13,8 @@ import json
 import logging
 import zlib
 from collections import Counter
-from collections.abc import Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Generator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -48,9 +48,10 @@ from flowfabric.task.journal.signals import (
 )
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.util.arguments import milliseconds, names
+from flowfabric.util.blocks import block
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Coroutine, Iterable
     from datetime import timedelta
 
     from flowfabric.contracts.journal import JournalEntry
@@ -209,8 +210,8 @@ class ApprovalWait:
         again = f" after answer {count}" if (count := self._set_aside[request.person]) else ""
         return f"{verb} {request.person}{again}{fork}"
 
-    @contextmanager
-    def _notifying(self) -> Iterator[None]:
+    @block
+    def _notifying(self) -> Generator[None, None, None]:
         """Enter a branch in which notifications are journalled as steps inside the approval."""
         journal = self._runtime.journal
         branch = Branch(journal.run, step_path(*self._journal_key), asyncio.current_task(), journal.branch())

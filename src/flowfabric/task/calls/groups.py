@@ -17,8 +17,7 @@ import functools
 import inspect
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.core.order import Flag
@@ -36,6 +35,7 @@ from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Failure
 from flowfabric.task.journal.fingerprints import fingerprint_of_branches, fingerprint_of_step
 from flowfabric.util import arguments
+from flowfabric.util.blocks import block
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.journal import JournalCall
@@ -255,8 +255,8 @@ class Group:
             if self._running:
                 await self._stop_the_rest()
 
-    @contextmanager
-    def _closed_on_failure(self) -> Iterator[None]:
+    @block
+    def _closed_on_failure(self) -> Generator[None, None, None]:
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:

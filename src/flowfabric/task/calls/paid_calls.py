@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Self
 
 from flowfabric import errors
@@ -23,9 +23,10 @@ from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
 from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.util.blocks import block
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Generator, Mapping
 
     from flowfabric.core.roles import JournalKey
     from flowfabric.task.runtime import Runtime
@@ -185,10 +186,10 @@ class PaidCall(ReserveBlock):
             log.warning("The usage of %s could not be counted: %s", self._name, summary(error))
 
 
-@contextmanager
-def beside_paid_calls() -> Iterator[None]:
+@block
+def beside_paid_calls() -> Generator[None, None, None]:
     """Return a block for users' code that runs during a paid call, and whose own calls count in addition."""
-    blocks = tuple(block for block in enclosing_reservations.get() if not isinstance(block, PaidCall))
+    blocks = tuple(one for one in enclosing_reservations.get() if not isinstance(one, PaidCall))
     token = enclosing_reservations.set(blocks)
     try:
         yield

@@ -1,0 +1,46 @@
+"""Context managers through which users' exceptions pass."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Generic, ParamSpec, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _Block(Generic[T]):
+    def __init__(self, generator: Generator[T, None, None]) -> None:
+        self._generator = generator
+
+    def __enter__(self) -> T:
+        return next(self._generator)
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None:
+            next(self._generator, None)
+            return
+        traceback = error.__traceback__
+        try:
+            self._generator.throw(error)
+        except BaseException as raised:
+            # A generator turns a `StopIteration` that passes through it into a `RuntimeError`.
+            if raised is not error and not (isinstance(error, StopIteration) and raised.__cause__ is error):
+                raise
+        error.with_traceback(traceback)
+
+
+def block(function: Callable[P, Generator[T, None, None]]) -> Callable[P, _Block[T]]:
+    """Make a context manager as ``contextlib.contextmanager`` does, for a generator that swallows nothing.
+
+    ``contextlib`` assigns to the exception's ``__traceback__``, which a frozen dataclass refuses.
+    """
+
+    @functools.wraps(function)
+    def make(*args: P.args, **kwargs: P.kwargs) -> _Block[T]:
+        return _Block(function(*args, **kwargs))
+
+    return make
