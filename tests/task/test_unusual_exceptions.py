@@ -58,3 +58,22 @@ async def test_a_frozen_exception_keeps_its_class(ff, sim, did, how):
 
     await (await ff.submit(order)).result()
     assert set(did) == {402}
+
+
+class Throttled(Retry):
+    after = timedelta(hours=1)
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_a_subclass_of_retry_may_set_its_delay(ff, sim, did, in_step):
+    def call():
+        did.append(sim.now)
+        if len(did) == 1:
+            raise Throttled
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        await task.with_options(retries=int(in_step)).step("call", call)
+
+    await (await ff.submit(order)).result()
+    assert did[1] - did[0] >= Throttled.after

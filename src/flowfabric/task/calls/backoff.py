@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from datetime import UTC
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from flowfabric.handlers.exceptions import Retry
@@ -21,6 +21,14 @@ def timed_retry(error: BaseException) -> Retry | None:
 
 def wait_ms_of(retry: Retry, now: int) -> int:
     """Return the delay that a ``Retry`` requests, in milliseconds."""
+    # A subclass may set `after` itself. The plain numbers serve if the journal has changed its type.
+    match retry.after:
+        case datetime() as moment:
+            return _bounded(moment.timestamp() * 1_000 - now)
+        case timedelta() as span:
+            return _bounded(span.total_seconds() * 1_000)
+        case int() | float() as seconds if not math.isnan(seconds):
+            return _bounded(seconds * 1_000)
     return _bounded(retry.delay_ms or 0 if retry.instant_ms is None else retry.instant_ms - now)
 
 
