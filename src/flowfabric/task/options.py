@@ -13,7 +13,7 @@ from flowfabric.task.journal.signals import PublishedWaitpoint
 class StepKwargs(TypedDict, total=False):
     """The keyword arguments of ``Task.with_options``."""
 
-    retries: int
+    retries: int | None
     backoff: Backoff | timedelta | float | None
     timeout: timedelta | float | None
     process: bool

@@ -145,7 +145,7 @@ class Task(Claimed):
     def with_options(
         self,
         *,
-        retries: int = 0,
+        retries: int | None = None,
         backoff: Backoff | timedelta | float | None = None,
         timeout: timedelta | float | None = None,
         process: bool = False,
@@ -154,7 +154,8 @@ class Task(Claimed):
 
         Args:
             retries: how many times a failed step is retried before its error reaches the handler. ``Fatal``
-                and ``BudgetExceeded`` are never retried. The worker is released between tries.
+                and ``BudgetExceeded`` are never retried. The worker is released between tries. The default
+                is no retry for a step, and ten for a compensation.
             backoff: the delay between tries, as a backoff policy or a fixed duration. The default is 1, 2, 4
                 … 60 seconds. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` take
                 precedence.

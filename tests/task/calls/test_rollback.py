@@ -429,3 +429,20 @@ async def test_a_rollback_waits_for_the_thread_of_a_step_that_was_cut_off(ff, si
 
     await (await ff.submit(trip)).wait()
     assert seen == ["booked", "cancelled"]
+
+
+@pytest.mark.parametrize(
+    ("options", "calls"), [({"retries": 0}, 1), ({"retries": 2}, 3), ({"timeout": 5}, 11)]
+)
+async def test_a_compensation_has_the_retries_that_it_was_given(ff, sim, did, options, calls):
+    async def refund():
+        did.append("refund")
+        raise ConnectionError
+
+    @ff.handler
+    async def order(task: Task):
+        await task.with_options(**options).on_rollback("refund", refund)
+        raise RuntimeError
+
+    await (await ff.submit(order)).wait()
+    assert len(did) == calls

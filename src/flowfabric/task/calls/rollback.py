@@ -162,7 +162,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     ):
         if await _is_left_to_others(runtime, journal_key):
             continue
-        retried = dataclasses.replace(options, retries=options.retries or RETRIES)
+        retried = options if options.states_retries else dataclasses.replace(options, retries=RETRIES)
         invoke = None if is_async else run_branch_in_thread
         try:
             await run_step(

@@ -22,6 +22,8 @@ class StepOptions:
     backoff: Backoff = DEFAULT_BACKOFF
     timeout_ms: int | None = None
     process: bool = False
+    states_retries: bool = False
+    """Whether ``retries`` was given, so that it replaces a compensation's default even if it is 0."""
 
     @property
     def in_callers_thread(self) -> bool:
@@ -33,14 +35,14 @@ NO_OPTIONS: Final = StepOptions()
 
 
 def step_options(
-    retries: int,
+    retries: int | None,
     backoff: Backoff | timedelta | float | None,
     timeout: timedelta | float | None,
     *,
     process: bool,
 ) -> StepOptions:
     """Validate the arguments of ``with_options`` and return them as ``StepOptions``."""
-    if type(retries) is not int or retries < 0:
+    if retries is not None and (type(retries) is not int or retries < 0):
         raise arguments.refusal("retries", retries, "a whole number, 0 or more")
     if backoff is None:
         backoff = DEFAULT_BACKOFF
@@ -52,4 +54,10 @@ def step_options(
         backoff = FixedBackoff(delay_ms=arguments.milliseconds(backoff, "backoff") or 0)
     timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
     arguments.require(process, bool, "process", "True or False")
-    return StepOptions(retries=retries, backoff=backoff, timeout_ms=timeout_ms, process=process)
+    return StepOptions(
+        retries=retries or 0,
+        backoff=backoff,
+        timeout_ms=timeout_ms,
+        process=process,
+        states_retries=retries is not None,
+    )
