@@ -34,8 +34,9 @@ _TRUSTED: Final = (
     "flowfabric.worker.",
 )
 """The packages whose cleanup code releases no resource of the handler."""
-_ITERATORS: Final = (CellType, enumerate, filter, map)
-"""The objects through which a frame commonly holds a generator."""
+_DEPTH_MAX: Final = 8
+_ITEMS_MAX: Final = 64
+"""The limits of the search for a generator behind other iterators. One that it misses stays open longer."""
 
 _PADDING: Final = frozenset({"EXTENDED_ARG", "NOP", "NOT_TAKEN"})
 _RAISES_AGAIN: Final = frozenset({"RERAISE", "CLEANUP_THROW", "END_ASYNC_FOR"})
@@ -86,16 +87,19 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
     return False
 
 
-def _generators_in(holder: object) -> Iterator[object]:
+def _generators_in(holder: object, depth: int = 0) -> Iterator[object]:
+    """Yield the generators that a frame holds directly or through iterators, such as ``zip`` or ``islice``."""
     for value in gc.get_referents(holder):
-        if type(value) in (GeneratorType, AsyncGeneratorType):
+        kind = type(value)
+        if kind in (GeneratorType, AsyncGeneratorType):
             yield value
-        elif type(value) in _ITERATORS:
-            yield from (
-                inner
-                for inner in gc.get_referents(value)
-                if type(inner) in (GeneratorType, AsyncGeneratorType)
-            )
+        elif depth < _DEPTH_MAX and (
+            kind is CellType
+            or hasattr(kind, "__next__")
+            or hasattr(kind, "__anext__")
+            or (depth and kind in (tuple, dict) and len(value) <= _ITEMS_MAX and type(holder) is not kind)
+        ):
+            yield from _generators_in(value, depth + 1)
 
 
 def _intercepts_interrupts(frame: FrameType) -> bool:
