@@ -150,6 +150,7 @@ class Codecs:
         self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
         self._digesting = next((one.name for one in codecs if getattr(one, "digest", None)), None)
         self.hides = self._digesting is not None
+        self._fingerprint_key = b""
         self.workers: set[str] = set()
         self._threads = {name: ThreadPool(f"flowfabric-codec {name}", THREADS_MAX) for name in self._codecs}
 
@@ -182,6 +183,22 @@ class Codecs:
         """Return a SHA-256 digest of plain data, which is keyed if a codec hides values."""
         keyed = None if self._digesting is None else await self._call(self._digesting, "digest", data)
         return hashlib.sha256(data if keyed is None else keyed).digest()
+
+    async def load_fingerprint_key(self) -> None:
+        """Derive the key of ``stored_fingerprint`` from the codec that hides values, once."""
+        self._fingerprint_key = self._fingerprint_key or await self.digest(b"fingerprints")
+
+    def stored_fingerprint(self, fingerprint: int) -> int:
+        """Return a call's fingerprint as the journal has it: keyed, if a codec hides values.
+
+        Its upper half is keyed by itself, because that half of a group's fingerprint ignores the order.
+        """
+        if not (self.hides and fingerprint):
+            return fingerprint
+        assert self._fingerprint_key
+        parts = fingerprint.to_bytes(8)[:5], fingerprint.to_bytes(8)
+        digests = (hashlib.blake2b(part, key=self._fingerprint_key, digest_size=3).digest() for part in parts)
+        return int.from_bytes(b"".join(digests))
 
     async def _decode(self, data: bytes, header: Header) -> tuple[bytes, str | None]:
         if (parts := parts_of(data, f"+{PARTS}")) is not None:
@@ -229,8 +246,9 @@ class Codecs:
         """Return a command with its inputs or its signal encoded."""
         given: Any = command
         # The worker has keyed a compensation's fingerprint.
-        if self.hides and hasattr(command, "fingerprint") and not getattr(command, "compensation", None):
-            given = replace(given, fingerprint=0)
+        if self.hides and getattr(command, "fingerprint", 0) and not getattr(command, "compensation", None):
+            await self.load_fingerprint_key()
+            given = replace(given, fingerprint=self.stored_fingerprint(given.fingerprint))
         if self.hides and type(command) is SuspendBranchesArgs:
             given = replace(given, waits=tuple(map(_without_reason, given.waits)))
         elif self.hides:

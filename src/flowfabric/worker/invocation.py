@@ -210,6 +210,8 @@ class Invocation:
                     arguments, own = parameters.arranged(kept)
                     named |= own
             if handler.takes_task:
+                if self.leased.has_codecs and self.leased.hides_values:
+                    await self.leased.load_fingerprint_key()
                 runtime.arguments, runtime.dependencies = kept, self._provided
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(runtime)

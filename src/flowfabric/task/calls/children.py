@@ -342,7 +342,7 @@ class Group:
         entry = journal.find(self.journal_key, Role.CHILDREN)
         recorded = 0 if entry is None else entry.fingerprint
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
-        if is_reordered(recorded, self._fingerprint):
+        if recorded and is_reordered(recorded, journal.leased.stored_fingerprint(self._fingerprint)):
             journal.leased.hold_back(
                 f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
                 "or take them from the handler's input or from a step's result"

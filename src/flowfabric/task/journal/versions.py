@@ -107,7 +107,9 @@ class JournalGuard:
         Raises:
             HeldBackInterrupt: recorded results have been returned to the wrong calls.
         """
-        if recorded == current:
+        if not (recorded or self._misdelivered):
+            return
+        if recorded == (current := self._leased.stored_fingerprint(current)):
             return
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
             self._leased.hold_back(

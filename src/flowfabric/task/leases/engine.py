@@ -151,6 +151,16 @@ class LeasedEngine:
         assert self.engine.codecs is not None
         return await self._coded(partial(self.engine.codecs.digest, data))
 
+    async def load_fingerprint_key(self) -> None:
+        """Prepare ``stored_fingerprint``, if the codecs hide values. A failure is retried as in ``encode``."""
+        assert self.engine.codecs is not None
+        await self._coded(self.engine.codecs.load_fingerprint_key)
+
+    def stored_fingerprint(self, fingerprint: int) -> int:
+        """Return a call's fingerprint in the form in which the journal has it."""
+        codecs = self.engine.codecs
+        return fingerprint if codecs is None else codecs.stored_fingerprint(fingerprint)
+
     async def _coded(self, call: Callable[[], Awaitable[R]]) -> R:
         pause_s = CODEC_PAUSE_S
         while True:
