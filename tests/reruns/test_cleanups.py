@@ -78,7 +78,7 @@ WITH_CLEANUP = {
     "an unfinished async generator": "async for _ in holding(waits=False):\n    await wait()",
     "a generator in zip": "for _ in zip(range(2), rows()):\n    await wait()",
     "a generator in islice": "import itertools\nfor _ in itertools.islice(rows(), 2):\n    await wait()",
-    "a generator in chain": "import itertools\nfor _ in enumerate(itertools.chain(rows())):\n    await wait()",
+    "a chained one": "import itertools\nfor _ in enumerate(itertools.chain(rows())):\n    await wait()",
     "an unfinished generator": "for _ in enumerate(rows()):\n    await wait()",
     "an unknown awaitable": "await Unknown()",
 }

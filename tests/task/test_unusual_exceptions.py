@@ -1,8 +1,11 @@
 """Exceptions that refer to each other, cannot be changed, or set their own delay."""
 
+import dataclasses
+from datetime import timedelta
+
 import pytest
 
-from flowfabric import RunFailed, Task
+from flowfabric import Retry, RunFailed, Task
 
 
 @pytest.mark.parametrize("is_caught", [False, True])

@@ -24,7 +24,7 @@ from flowfabric.reruns.awaits import (
     waits_for_framework,
 )
 from flowfabric.reruns.calls import engine_code
-from flowfabric.util.blocks import block
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Generator, Iterable
@@ -237,7 +237,7 @@ class HandlerRun(ABC):
         if self.changed is not None:
             self.changed.set()
 
-    @block
+    @transparent_context
     def in_step(self, caller: object) -> Generator[None, None, None]:
         """Prevent the handler from being suspended while ``caller`` is inside the ``with`` block.
 

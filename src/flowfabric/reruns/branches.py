@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of
 from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
-from flowfabric.util.blocks import block
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -428,7 +428,7 @@ def begin_member(
     return task
 
 
-@block
+@transparent_context
 def recording() -> Generator[None, None, None]:
     """Protect a journal write inside the ``with`` block from cancellation.
 
@@ -493,7 +493,7 @@ def call_as_branch_owner(function: Callable[..., Any], *arguments: Any) -> Any:
     return function(*arguments)
 
 
-@block
+@transparent_context
 def framework_branch(parent: Branch, path: str, framework: Framework) -> Generator[None, None, None]:
     """Enter a branch for a framework that calls ``Task`` methods from its own asyncio tasks.
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Event, Flag
-from flowfabric.util.blocks import block
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -63,7 +63,7 @@ next_tick: Final = itertools.count(1).__next__
 """Return the next value of a process-wide counter, which shows which of two events came first."""
 
 
-@block
+@transparent_context
 def engine_code() -> Generator[None, None, None]:
     """Mark the code in the ``with`` block as engine code, although it runs in a handler's context.
 

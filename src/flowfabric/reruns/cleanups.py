@@ -88,7 +88,7 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
 
 
 def _generators_in(holder: object, depth: int = 0) -> Iterator[object]:
-    """Yield the generators that a frame holds directly or through iterators, such as ``zip`` or ``islice``."""
+    """Yield the generators that a frame holds directly or through iterators, such as ``zip``."""
     for value in gc.get_referents(holder):
         kind = type(value)
         if kind in (GeneratorType, AsyncGeneratorType):

@@ -33,7 +33,7 @@ class _Block(Generic[T]):
         error.with_traceback(traceback)
 
 
-def block(function: Callable[P, Generator[T, None, None]]) -> Callable[P, _Block[T]]:
+def transparent_context(function: Callable[P, Generator[T, None, None]]) -> Callable[P, _Block[T]]:
     """Make a context manager as ``contextlib.contextmanager`` does, for a generator that swallows nothing.
 
     ``contextlib`` assigns to the exception's ``__traceback__``, which a frozen dataclass refuses.

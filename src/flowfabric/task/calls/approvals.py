@@ -48,7 +48,7 @@ from flowfabric.task.journal.signals import (
 )
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.util.arguments import milliseconds, names
-from flowfabric.util.blocks import block
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -210,7 +210,7 @@ class ApprovalWait:
         again = f" after answer {count}" if (count := self._set_aside[request.person]) else ""
         return f"{verb} {request.person}{again}{fork}"
 
-    @block
+    @transparent_context
     def _notifying(self) -> Generator[None, None, None]:
         """Enter a branch in which notifications are journalled as steps inside the approval."""
         journal = self._runtime.journal

@@ -35,7 +35,7 @@ from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Failure
 from flowfabric.task.journal.fingerprints import fingerprint_of_branches, fingerprint_of_step
 from flowfabric.util import arguments
-from flowfabric.util.blocks import block
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.journal import JournalCall
@@ -255,7 +255,7 @@ class Group:
             if self._running:
                 await self._stop_the_rest()
 
-    @block
+    @transparent_context
     def _closed_on_failure(self) -> Generator[None, None, None]:
         try:
             yield

@@ -23,7 +23,7 @@ from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
 from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
-from flowfabric.util.blocks import block
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping
@@ -186,7 +186,7 @@ class PaidCall(ReserveBlock):
             log.warning("The usage of %s could not be counted: %s", self._name, summary(error))
 
 
-@block
+@transparent_context
 def beside_paid_calls() -> Generator[None, None, None]:
     """Return a block for users' code that runs during a paid call, and whose own calls count in addition."""
     blocks = tuple(one for one in enclosing_reservations.get() if not isinstance(one, PaidCall))

@@ -272,6 +272,10 @@ class Waits:
             instants.append(await timeout.record(self._run.loop.time()))
         if self._stayed_at > -math.inf and instants and min(instants) <= await self._journal.now():
             return await self._stay(waits, POLL_S_MIN)
+        return await self._release(waits, instants)
+
+    async def _release(self, waits: list[Wait], instants: list[int]) -> float:
+        """Suspend the handler until a wait is over or one of the instants comes; see ``_look``."""
         async with self._leased.lease.releasing():
             is_saved = all(gate_log.is_saved for gate_log in self._journal.logs.values())
             if waits != self.pending() or not is_saved or self._patience_s() > 0:
