@@ -121,7 +121,7 @@ class JournalEntry(Value):
     full_name: str = ""
     """The name with its whole path, if ``name`` is the digest of a name that is too long."""
     input_revision: Amount = 0
-    """For a compensation, the revision of the input under which it was registered."""
+    """The revision of the input under which the entry was recorded."""
 
 
 class CachedEntry(Value):

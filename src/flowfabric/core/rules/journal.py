@@ -126,6 +126,7 @@ def _record(
         entry = JournalRecord(
             execution_id=execution.execution_id,
             generation=execution.journal_generation,
+            input_revision=execution.input_revision,
             name=args.name,
             ordinal=args.ordinal,
             kind=kind,
@@ -144,8 +145,6 @@ def _record(
         if step is not None and step.follows_state:
             entry.follows_state = True
             note_use_of_state(work, execution)
-        if entry.compensation is CompensationState.REGISTERED:
-            entry.input_revision = execution.input_revision
         work.add(entry)
         if entry.compensation is CompensationState.REGISTERED:
             work.edit(execution).compensations += 1
@@ -253,6 +252,7 @@ def journal_waitpoint(
         JournalRecord(
             execution_id=execution.execution_id,
             generation=execution.journal_generation,
+            input_revision=execution.input_revision,
             name=args.journal_name,
             ordinal=args.journal_ordinal,
             kind=JournalKind.STEP,
@@ -320,6 +320,7 @@ def journal_wait(
         JournalRecord(
             execution_id=execution.execution_id,
             generation=execution.journal_generation,
+            input_revision=execution.input_revision,
             name=pointer.name,
             ordinal=pointer.ordinal,
             kind=pointer.kind,
@@ -353,6 +354,7 @@ def journal_once(
     record = JournalRecord(
         execution_id=execution.execution_id,
         generation=execution.journal_generation,
+        input_revision=execution.input_revision,
         name=journal_key[0],
         ordinal=journal_key[1],
         kind=JournalKind.WAIT if role == Role.WAIT else JournalKind.STEP,

@@ -26,6 +26,7 @@ from flowfabric.contracts.children import (
     SubmitChildrenArgs,
 )
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
+from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.roles import Role
 from flowfabric.handlers import unbound
@@ -39,10 +40,12 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterable, Sequence
 
     from flowfabric.client.submissions import SubmitOptions
+    from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler, Target
     from flowfabric.task.calls.deadlines import Deadline
+    from flowfabric.task.journal.corrections import Correction
     from flowfabric.task.journal.journal import JournalCall
     from flowfabric.task.runtime import Runtime
 
@@ -348,6 +351,8 @@ class Group:
                 "or take them from the handler's input or from a step's result"
             )
         journal.guard.compare(self.journal_key, recorded, self._fingerprint)
+        if entry is not None and journal.correction is not None:
+            journal.correction.compare(self.journal_key, self._fingerprint)
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
@@ -359,6 +364,8 @@ class Group:
         creations = await self._submissions.creations(
             runtime.leased, self._handler, self._inputs, self._options
         )
+        if runtime.journal.correction is not None:
+            await self._require_unmoved(runtime.journal.correction, creations)
         while offset is not None:
             piece = creations[offset : offset + CHILDREN_PER_COMMIT]
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
@@ -387,6 +394,30 @@ class Group:
             offset = await asyncio.shield(sending)
         self._is_new = True
 
+    async def _require_unmoved(
+        self, correction: Correction, creations: Sequence[CreateExecutionArgs]
+    ) -> None:
+        """Hold the parent back if its corrected input has moved an item to or from a completed child."""
+        runtime, journal = self._runtime, self._runtime.journal
+        await runtime.begin()
+        if (entry := journal.recorded.get(self._entry_key)) is None:
+            correction.compare(self.journal_key, self._fingerprint)
+            return
+        is_same = entry.fingerprint == runtime.leased.stored_fingerprint(self._fingerprint) != 0
+        if is_same or self.entry.size == 1 or not correction.is_checked(entry):
+            return
+        views: list[RunView] = []
+        while len(views) < self.entry.size:
+            page = (await self._read(len(views), with_open=True)).ended
+            reads = (ReadRunArgs(execution_id=view.execution_id, with_input=True) for view in page)
+            views += await asyncio.gather(*map(runtime.leased.execute, reads))
+        old, new = [view.input for view in views], [creation.input_payload for creation in creations]
+        old_items, new_items = set(old), set(new)
+        for view, before, now in zip(views, old, new, strict=True):
+            has_moved = before != now and (before in new_items or now in old_items)
+            if has_moved and view.public_state is PublicState.COMPLETED:
+                correction.refuse_moved_item(self.journal_key)
+
     async def _send(self, command: SubmitChildrenArgs) -> int | None:
         submitted = await self._runtime.leased.execute(command)
         self.entry = submitted.entry
@@ -403,6 +434,8 @@ class Group:
             return None
         self.entry = entry = runtime.journal.value_of(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
+            if (correction := runtime.journal.correction) is not None and correction.is_checked(recorded):
+                correction.refuse_moved_item(self.journal_key)
             raise errors.JournalMismatch(
                 f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. The "
                 "items must be the same in every run, so take them from the handler's input or from a "

@@ -38,5 +38,7 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
             # Check for skipped steps even though the sleep is recorded. This is valid because no later
             # step of this branch can have been recorded while the sleep is still running.
             call.new = journal_key, Role.SLEEP
-        await runtime.sleep_until(entry.wake_at or 0)
-        call.ended_at(entry.wake_at or 0)
+        correction = journal.correction
+        wake_at = entry.wake_at or 0 if correction is None else correction.wake_at(entry, duration_ms)
+        await runtime.sleep_until(wake_at)
+        call.ended_at(wake_at)

@@ -113,6 +113,8 @@ async def run_step(
         entry = journal.find(journal_key, role)
         journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
         if entry is not None:
+            if journal.correction is not None:
+                journal.correction.compare(journal_key, fingerprint)
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
@@ -121,6 +123,8 @@ async def run_step(
 
         # Run
         await runtime.begin()
+        if journal.correction is not None:
+            journal.correction.compare(journal_key, fingerprint)
         await journal.leased.confirm()
         tries = Tries(runtime, call, journal_key, options, invoke)
         value = await tries.until_success(function)

@@ -33,6 +33,7 @@ from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.compensations import Compensations, park
+from flowfabric.task.journal.corrections import Correction
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.journal.failed_cleanups import CleanupCall, FailedCleanups
@@ -73,8 +74,10 @@ class Journal(Entries):
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         returned_failures: the failures that integrations have passed on, if there are any.
+        correction: the entries of earlier inputs, if the input was corrected.
     """
 
+    correction: Correction | None = None
     returned_failures: ReturnedFailures | None = None
 
     def __init__(
@@ -98,6 +101,8 @@ class Journal(Entries):
         if self._cleanups is not None:
             self.guard.failed_cleanups = self._cleanups.marked
         self.compensations = Compensations(entries, claim)
+        if claim.input_revision and claim.journal_format >= FORMAT_4 and claim.rollback is None:
+            self.correction = Correction(self, entries)
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
