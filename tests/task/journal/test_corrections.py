@@ -3,6 +3,7 @@
 import pytest
 
 from flowfabric import Fatal, Task
+from flowfabric.contracts.explaining import ExplainExecutionArgs
 
 
 async def in_loop(task, send, items):
@@ -55,7 +56,8 @@ async def test_moved_items_are_handled_once_or_held_back(sim, did, failed, items
     await sim.advance(300)
     assert len(did) == len(set(did))
     if await failed.state() == "waiting":
-        assert "changed their positions" in (await failed.explain()).text
+        explained = await sim.engine.execute(ExplainExecutionArgs(execution_id=failed.execution_id))
+        assert "changed their positions" in str(explained)
     else:
         assert await failed.result() == items
 

@@ -24,7 +24,7 @@ async def test_an_encrypted_run_with_swapped_arguments_is_held_back(did, charge_
 
     @ff.handler
     async def charge(task: Task, customer: str):
-        did.append(customer)
+        await task.step("charge", did.append, customer)
         await task.sleep(60)
 
     @ff.handler

@@ -1,7 +1,7 @@
 """The entries that a kept journal has from before a correction of the input.
 
 They keep their results, even if their calls have other arguments now. But if the correction has moved an
-item, as by removing the one before it, a result would go to another item, and the item would be handled again.
+item, as by removing the one before it, a result would go to another item, and an item would be repeated.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Correction:
         )
 
     def wake_at(self, sleep: JournalEntry, duration_ms: int) -> int:
-        """Return the end of a recorded sleep. One that the earlier input did not finish has the new duration."""
+        """Return the end of a recorded sleep. An unfinished one of an earlier input has the new duration."""
         wake_at = sleep.wake_at or 0
         is_unfinished = sleep.input_revision != self._revision and wake_at > self._latest_at
         return sleep.recorded_at + duration_ms if is_unfinished else wake_at

@@ -152,7 +152,7 @@ class LeasedEngine:
         return await self._coded(partial(self.engine.codecs.digest, data))
 
     async def load_fingerprint_key(self) -> None:
-        """Prepare ``stored_fingerprint`` for codecs that hide values. A failure is retried as in ``encode``."""
+        """Prepare ``stored_fingerprint``. A failure is retried as in ``encode``."""
         assert self.engine.codecs is not None
         await self._coded(self.engine.codecs.load_fingerprint_key)
 
