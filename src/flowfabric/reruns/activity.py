@@ -42,6 +42,8 @@ A fixed delay is used because the jobs in such a pool cannot be observed.
 """
 LEND_S: Final = 0.1
 """How often to check whether a handler that is waiting for other executions can free its worker slot."""
+UNWIND_S: Final = 1.0
+"""How long a handler or step that has returned waits for the branches that it has cancelled."""
 GRACE_S: Final = 30.0
 """The grace period for work that is still running after a failure.
 
@@ -275,11 +277,14 @@ class HandlerRun(ABC):
             if still == STILL_ITERATIONS:
                 return
 
-    async def deliver_cancellations(self) -> None:
-        """Let the branches that have just been cancelled unwind, so that their calls are given up."""
-        if any(task.cancelling() for task in self._branches):
+    async def deliver_cancellations(self, gate: object) -> None:
+        """Let the branches behind a gate that have just been cancelled unwind, and so give up their calls."""
+        own = [task for task, branch in self._branches.items() if branch.gate is gate]
+        if any(self._steps[task] for task in own) and (
+            cancelled := [task for task in own if task.cancelling()]
+        ):
             with engine_code():
-                await self.settle()
+                await asyncio.wait(cancelled, timeout=UNWIND_S)
 
     def is_branch(self, caller: object) -> bool:
         """Return whether a caller is an asyncio task that the handler has started."""

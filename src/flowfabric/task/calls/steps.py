@@ -319,7 +319,7 @@ class Tries:
             value = function() if invoke is None else await invoke(function)
             value = await value if inspect.isawaitable(value) else value
             if gate.log is not None and gate.code.branches:
-                await self._journal.run.deliver_cancellations()
+                await self._journal.run.deliver_cancellations(gate)
             has_failed = False
             return value
         finally:

@@ -428,7 +428,7 @@ class Journal(Entries):
         Once the handler returns, all of its failures are considered handled.
         """
         if self.root_log.gate.code.branches:
-            await self.run.deliver_cancellations()
+            await self.run.deliver_cancellations(self.root_log.gate)
         if self.root_log.has_cleanups:
             self.root.continued_at = next_tick()
             with engine_code():
