@@ -26,6 +26,7 @@ from flowfabric.codec.encryption import Encrypt as Encrypt
 from flowfabric.codec.errors import Undecodable as Undecodable
 from flowfabric.codec.errors import Unencodable as Unencodable
 from flowfabric.codec.errors import quoting_nothing
+from flowfabric.codec.hidden_state import UNKNOWN, encodable, has_hidden_state, lost_settings
 from flowfabric.codec.json_form import (
     expanded,
     fields_of,
@@ -107,8 +108,10 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
         return bytes(value), BYTES
     if expected is not Any and not type(value) is expected in _BUILTIN:
         return _encode_lossless(value, expected, result_of=None)[0], JSON
+    is_text = type(value) is str
+    written = _encodable(value) if not is_text and has_hidden_state(value) else value
     try:
-        data = _write_text(value) if type(value) is str else write_json(value)
+        data = _write_text(value) if is_text else write_json(written)
     except _ENCODE_ERRORS as error:
         raise _encode_error(value, error) from error
     if (
@@ -128,16 +131,39 @@ def encode_message(value: Any) -> tuple[bytes, str]:
     """
     if isinstance(value, _RAW):
         return encode_value(value)
+    written = value
+    if has_hidden_state(value):
+        written = _encodable(value)
+        _report_settings(value, UNKNOWN, "a message", is_input=False)
     try:
-        data = write_without_models(value)
+        data = write_without_models(written)
     except _ENCODE_ERRORS:
         data = None
     if data is None:
-        data = add_marks(encode_value(value)[0], value)
-    if _has_private_part(value):
+        data = add_marks(encode_value(written)[0], written)
+    if _has_private_part(written):
         with suppress(*_ENCODE_ERRORS):
-            data = add_marks(write_json(expanded(value)), value)
+            data = add_marks(write_json(expanded(written)), written)
     return (with_zones(data, value) if _TIME.search(data) and has_zone(value) else data), JSON
+
+
+def _encodable(value: Any) -> Any:
+    try:
+        return encodable(value)
+    # A part that refers back to its owner may never be written. If it is, the encoder reports the cycle.
+    except RecursionError:
+        return value
+    except _ENCODE_ERRORS as error:
+        raise _encode_error(value, error) from error
+
+
+def _report_settings(sent: Any, read: Any, subject: str, *, is_input: bool) -> None:
+    """Refuse an input that would lose a setting, such as a deque's ``maxlen``. Otherwise log a warning."""
+    with suppress(RecursionError):
+        if losses := list(lost_settings(sent, read)):
+            if is_input and (refused := [loss for loss in losses if loss.is_refused]):
+                raise Unencodable(refused[0].message)
+            log.warning("in %s, %s", subject, losses[0].message)
 
 
 def _has_private_part(value: Any) -> bool:
@@ -191,10 +217,23 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
 
 
 def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> tuple[bytes, Any]:
+    """Encode a value with ``_encode_best``, and report the settings that decoding does not restore."""
+    if not has_hidden_state(value):
+        return _encode_best(value, value, expected, result_of=result_of)
+    data, decoded = _encode_best(value, _encodable(value), expected, result_of=result_of)
+    if result_of is None:
+        _report_settings(value, decode_value(data, JSON, expected), "an input", is_input=True)
+    else:
+        read = decode_result(data, JSON, expected, keeps_fields=True)
+        _report_settings(value, read, f"the result of {result_of}", is_input=False)
+    return data, decoded
+
+
+def _encode_best(value: Any, written: Any, expected: Any, *, result_of: str | None) -> tuple[bytes, Any]:
     """Encode a value in the first candidate encoding that preserves all of its data and classes.
 
     If no encoding preserves the classes, use the first that preserves the data, and report the change of
-    class through ``_report_change``.
+    class through ``_report_change``. The encoders are given ``written``, the value's ``encodable`` stand-in.
 
     Returns:
         The data, and the value that decoding converts it to. That is ``value`` itself if both are equal.
@@ -208,7 +247,7 @@ def _encode_lossless(value: Any, expected: Any, *, result_of: str | None) -> tup
         reader = reader_of(expected)
     except NameError as error:
         raise _decode_error(expected, error) from None
-    for form in _candidate_encodings(value, reader, is_result=is_result):
+    for form in _candidate_encodings(written, reader, is_result=is_result):
         is_unvalidated = form.endswith(UNVALIDATED)
         try:
             decoded = reader(form, Checks.NONE) if is_unvalidated else reader(form)

@@ -213,7 +213,7 @@ class Constraints:
         if shape.form is Form.MAPPING and isinstance(value, abc.Mapping):
             keys, items = (*arguments, Any)[:2]
             pairs = {applied(key, keys): applied(item, items) for key, item in value.items()}
-            return collection_of(shape.origin, pairs)
+            return collection_of(shape.origin, pairs, getattr(value, "default_factory", None))
         if shape.origin is tuple and isinstance(value, tuple):
             return tuple(applied(item, kind) for item, kind in zip(value, arguments, strict=True))
         if shape.form in (Form.RECORD, Form.TYPED_DICT):

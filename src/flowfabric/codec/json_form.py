@@ -16,12 +16,13 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from datetime import datetime, time
+from datetime import datetime, time, timedelta, timezone
 from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
 
+from flowfabric.codec.errors import Unencodable
 from flowfabric.codec.json_scalars import plain_scalar
 from flowfabric.codec.type_hints import name_of
 
@@ -35,6 +36,7 @@ _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 _ATOMS: Final = frozenset({str, int, float, bool, type(None)})
 _TIMES: Final = (datetime, time)
+_MINUTE: Final = timedelta(minutes=1)
 _SHORT_LIST_MAX: Final = 8
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -245,6 +247,11 @@ def is_pydantic(kind: Any) -> bool:
     return isinstance(kind, type) and hasattr(kind, "model_validate_json")
 
 
+def is_table_model(kind: Any) -> bool:
+    """Return whether ``kind`` is a SQLModel table class, whose constructor does not convert its fields."""
+    return is_pydantic(kind) and bool(kind.model_config.get("table"))
+
+
 def has_serializers(kind: Any) -> bool:
     """Return whether a Pydantic model class has a custom serializer for itself or any of its fields."""
     methods = kind.__pydantic_decorators__
@@ -297,8 +304,24 @@ def fields_of(value: Any) -> dict[str, Any] | None:
         # Read the instance dict, because accessing a deprecated Pydantic field as an attribute emits a
         # warning.
         attributes = vars(value)
-        return {name: attributes.get(name) for name in keys} | (value.model_extra or {})
-    return {name: getattr(value, name, None) for name in keys}
+        fields = {name: attributes[name] if name in attributes else read_field(value, name) for name in keys}
+        return fields | (value.model_extra or {})
+    return {name: read_field(value, name) for name in keys}
+
+
+def read_field(record: Any, name: str, default: Any = None) -> Any:
+    """Return a field's value, which an ORM may have to load, or ``default`` if the field was never set.
+
+    Raises:
+        Unencodable: the field cannot be loaded.
+    """
+    try:
+        return getattr(record, name, default)
+    except Exception as error:
+        raise Unencodable(
+            f"the field {type(record).__name__}.{name} cannot be read ({type(error).__name__}); load an "
+            "object's fields before its session closes, or use expire_on_commit=False"
+        ) from error
 
 
 def with_fields(record: Any, fields: dict[str, Any]) -> Any:
@@ -308,14 +331,24 @@ def with_fields(record: Any, fields: dict[str, Any]) -> Any:
     """
     if not fields:
         return record
+    if is_table_model(kind := type(record)):
+        # A copy would share its SQLAlchemy state with the original, so no session could save it.
+        row = kind(**(fields_of(record) or {}) | fields)
+        row.model_fields_set.intersection_update(record.model_fields_set)
+        return row
     record = copy.copy(record)
+    set_fields(record, fields)
+    return record
+
+
+def set_fields(record: Any, fields: dict[str, Any]) -> None:
+    """Replace fields of a record in place, even if it is frozen, without running its validators."""
     setter = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else object.__setattr__
     for name, part in fields.items():
         if is_model(record) and name in (record.model_extra or ()):
             record.model_extra[name] = part
         else:
             setter(record, name, part)
-    return record
 
 
 @functools.lru_cache(1_024)
@@ -324,20 +357,40 @@ def has_private_fields(kind: Any) -> bool:
     return any(field.name.startswith("_") for field in getattr(kind, "__attrs_attrs__", ()))
 
 
-def zone_class() -> Any:
-    """Return the ``ZoneInfo`` class, or None if the program has not imported ``zoneinfo``.
+def zone_name(zone: Any) -> str:
+    """Return the IANA name of a ``ZoneInfo`` or of a zone from ``dateutil``, or else an empty string.
 
-    This function does not import the module itself, because the import is slow.
+    This function does not import ``zoneinfo`` for other zones, because the import is slow.
     """
-    return getattr(sys.modules.get("zoneinfo"), "ZoneInfo", None)
+    if isinstance(zone, getattr(sys.modules.get("zoneinfo"), "ZoneInfo", ())):
+        return getattr(zone, "key", None) or ""
+    if isinstance(zone, getattr(sys.modules.get("dateutil.tz"), "tzfile", ())):
+        return _zone_of_file(str(getattr(zone, "_filename", "")))
+    return ""
+
+
+@functools.lru_cache(1_024)
+def _zone_of_file(path: str) -> str:
+    """Return the name under which ``ZoneInfo`` finds a zone's file, or an empty string if it does not."""
+    from zoneinfo import TZPATH, ZoneInfo  # noqa: PLC0415 - slow to import, and rarely needed
+
+    name = next((path.removeprefix(f"{root}/") for root in TZPATH if path.startswith(f"{root}/")), path)
+    with suppress(LookupError, ValueError, OSError):
+        return ZoneInfo(name).key
+    return ""
+
+
+def has_offset_seconds(value: datetime | time) -> bool:
+    """Return whether a UTC offset is not a whole number of minutes, so that JSON cannot express it."""
+    return bool((value.utcoffset() or _MINUTE) % _MINUTE)
 
 
 def has_zone(value: Any) -> bool:
-    """Return whether a value contains a datetime or time whose ``tzinfo`` is a ``ZoneInfo``.
+    """Return whether a value contains a datetime or time whose time zone has a name.
 
     JSON preserves only the UTC offset of such a value, not the zone.
     """
-    if (zone := zone_class()) is None:
+    if "zoneinfo" not in sys.modules and "dateutil.tz" not in sys.modules:
         return False
     parts, seen = [value], set()
     for part in parts:
@@ -345,7 +398,7 @@ def has_zone(value: Any) -> bool:
         if kind in _ATOMS:
             continue
         if isinstance(part, _TIMES):
-            if type(part.tzinfo) is zone:
+            if zone_name(part.tzinfo):
                 return True
         # Visit each object only once, because fields that are excluded from the JSON may form a cycle.
         elif id(part) not in seen:
@@ -378,7 +431,7 @@ def _possibly_zoned(items: list[Any]) -> list[Any]:
     for column in columns:
         kinds = set(map(type, column))
         zones = map(type, map(attrgetter("tzinfo"), column))
-        is_plain = kinds == {datetime} and zone_class() not in set(zones)
+        is_plain = kinds == {datetime} and set(zones) <= {timezone, type(None)}
         if not (is_plain or kinds <= _ATOMS):
             candidates += column
     return candidates

@@ -32,6 +32,7 @@ from flowfabric.codec.json_form import (
     fields_of,
     is_pydantic,
     is_root_model,
+    is_table_model,
     parse_constants,
     parse_json,
     records_in,
@@ -45,7 +46,14 @@ from flowfabric.codec.json_marks import restore_unset
 from flowfabric.codec.json_scalars import is_scalar, read_scalar
 from flowfabric.codec.long_decimals import with_quoted_decimals
 from flowfabric.codec.type_hints import name_of, signature_of
-from flowfabric.codec.type_shapes import Form, Shape, collection_of, shape_of, subclasses_of
+from flowfabric.codec.type_shapes import (
+    DEFAULT_FACTORIES,
+    Form,
+    Shape,
+    collection_of,
+    shape_of,
+    subclasses_of,
+)
 from flowfabric.core.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET, without_class_tags
 
 Read: TypeAlias = "Callable[[bytes], Any]"
@@ -107,9 +115,15 @@ class Reader:
             value = _DocumentReader(self.shape, checks, is_fieldwise=is_fieldwise).read(
                 self.shape, data.strip(), "$"
             )
+        if self._has_table_models or self.has_subclasses():
+            _convert_table_models(value)
         if data.find(UNSET) > 0:
             restore_unset(value, data)
         return value
+
+    @cached_property
+    def _has_table_models(self) -> bool:
+        return any(map(is_table_model, self.shape.records))
 
     @cached_property
     def _rounds_decimals(self) -> bool:
@@ -308,6 +322,27 @@ def _read_inner(kind: Any, value: Any) -> Any:
     raise TypeError(f"{name_of(kind)} cannot be read from JSON")
 
 
+def _convert_table_models(value: Any) -> None:
+    """Convert the fields of the SQLModel rows in a decoded value, which Pydantic leaves as plain JSON data.
+
+    A field that does not match its annotation stays as it is, because a table class accepts any value.
+    """
+    for row in records_in(value):
+        kind: Any = type(row)
+        for name, convert in _field_converters(kind).items() if is_table_model(kind) else ():
+            with suppress(Exception):  # Validators can raise any exception.
+                object.__setattr__(row, name, convert(vars(row)[name]))
+
+
+@functools.lru_cache(1_024)
+def _field_converters(kind: Any) -> dict[str, Callable[[Any], Any]]:
+    converters = {}
+    for name, field in kind.model_fields.items():
+        with suppress(Exception):  # Pydantic has no schema for an arbitrary class.
+            converters[name] = sys.modules["pydantic"].TypeAdapter(field.annotation).validate_python
+    return converters
+
+
 class _DocumentReader:
     """The state of decoding one document. In its methods, ``path`` locates a part, such as ``$.items[0]``."""
 
@@ -431,7 +466,8 @@ class _DocumentReader:
         limits = [meta for meta in shape.metadata if isinstance(meta, msgspec.Meta)]
         if limits and self._checks is Checks.ALL:
             msgspec.convert(parts, Annotated[type(parts), *limits])
-        return collection_of(shape.origin, parts)
+        factory = shape.arguments[-1].origin
+        return collection_of(shape.origin, parts, factory if factory in DEFAULT_FACTORIES else None)
 
     def _key(self, shape: Shape, name: str) -> Any:
         try:

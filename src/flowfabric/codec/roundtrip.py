@@ -8,6 +8,7 @@ JSON restores it (see ``core.payload_marks``).
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -18,13 +19,14 @@ from typing import Any, Final, NamedTuple
 from flowfabric.codec.json_form import (
     field_keys,
     fields_of,
+    has_offset_seconds,
     is_json_key,
     is_root_model,
     is_sequence,
     parse_json,
     with_fields,
     write_json,
-    zone_class,
+    zone_name,
 )
 from flowfabric.codec.type_shapes import Form, Shape, collection_of, shape_of
 from flowfabric.core.payload_marks import with_labels, without_class_tags
@@ -88,7 +90,7 @@ def lost_part(sent: Any, read: Any, path: str = "value", *, is_exact: bool = Fal
             (f"{path}.{name}", part, read_fields[name]) for name, part in sent.items() if name in read_fields
         ]
     elif isinstance(sent, Mapping) and isinstance(read, Mapping):
-        parts = [(f"{path}[{key!r}]", part, decoded) for key, part, decoded in _items(sent, read)]
+        parts = [(f"{path}[{key!r}]", part, decoded) for key, part, decoded in paired_items(sent, read)]
     elif is_sequence(sent) and is_sequence(read):
         pairs = zip(sent, read, strict=False)
         parts = [(f"{path}[{index}]", part, decoded) for index, (part, decoded) in enumerate(pairs)]
@@ -121,7 +123,7 @@ def changed_class(sent: Any, read: Any, members: tuple[type[Any], ...]) -> tuple
         sent, read = fields, read_fields
     pairs: Iterable[tuple[Any, Any]] = ()
     if isinstance(sent, Mapping) and isinstance(read, Mapping):
-        pairs = ((part, decoded) for _, part, decoded in _items(sent, read))
+        pairs = ((part, decoded) for _, part, decoded in paired_items(sent, read))
     elif is_sequence(sent) and is_sequence(read):
         pairs = zip(sent, read, strict=False)
     elif isinstance(sent, AbstractSet) and isinstance(read, AbstractSet):
@@ -142,16 +144,16 @@ def parts_in(value: Any, parsed: Any, shape: Shape) -> list[Part]:
 
 
 def zone_label(value: Any) -> str:
-    """Return the label ``@<zone name>`` for a datetime or time that has a ``ZoneInfo``.
+    """Return the label ``@<zone name>`` for a datetime or time whose zone has a name.
 
     Return an empty string for any other value.
     """
-    zone: Any = value.tzinfo if isinstance(value, (datetime, time)) else None
-    return f"@{zone.key}" if isinstance(zone, zone_class() or ()) and zone.key else ""
+    name = zone_name(value.tzinfo) if isinstance(value, (datetime, time)) else ""
+    return name and f"@{name}"
 
 
 def with_zones(data: bytes, value: Any) -> bytes:
-    """Append a time zone label to the JSON for each datetime or time in the value that has a ``ZoneInfo``."""
+    """Append a time zone label to the JSON for each datetime or time in the value whose zone has a name."""
     with suppress(RecursionError):
         parts = parts_in(value, parse_json(without_class_tags(data)), shape_of(Any))
         return with_labels(data, [zone_label(part.value) for part in parts])
@@ -229,10 +231,15 @@ def _in_zone(value: datetime | time, name: str) -> datetime | time:
     """
     from zoneinfo import ZoneInfo  # noqa: PLC0415 - slow to import, and rarely needed
 
-    with suppress(LookupError, ValueError, OSError):
+    with suppress(LookupError, ValueError, OSError, OverflowError):
         for fold in (0, 1):
             zoned = value.replace(tzinfo=ZoneInfo(name), fold=fold)
             if zoned.utcoffset() == value.utcoffset():
+                return zoned
+        # A datetime whose offset has seconds is stored in UTC.
+        if isinstance(value, datetime) and not value.utcoffset():
+            zoned = value.astimezone(ZoneInfo(name))
+            if has_offset_seconds(zoned):
                 return zoned
     return value
 
@@ -291,9 +298,10 @@ def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
     if fields is not None:
         return with_fields(value, {names[index]: items[index] for index in changed})
     if is_mapping:
-        return collection_of(
-            kind, {key: item for key, item in zip(keys, items, strict=True) if item is not _ABSENT}
-        )
+        members = {key: item for key, item in zip(keys, items, strict=True) if item is not _ABSENT}
+        return collection_of(kind, members, getattr(value, "default_factory", None))
+    if kind is deque:
+        return deque(items, value.maxlen)
     return kind._make(items) if hasattr(kind, "_make") else kind(items)
 
 
@@ -359,7 +367,7 @@ def _differs_in_size(sent: Any, read: Any) -> bool:
     return is_sequence(sent) and is_sequence(read) and len(sent) != len(read)
 
 
-def _items(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[tuple[Any, Any, Any]]:
+def paired_items(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[tuple[Any, Any, Any]]:
     """Return ``(key, original value, decoded value)`` for each key of a mapping.
 
     If decoding changed the type of the keys, the two mappings are matched by position.

@@ -7,10 +7,11 @@ import functools
 import inspect
 import sys
 import typing
-from collections import abc, defaultdict, deque
+from collections import Counter, abc, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, time
+from decimal import Decimal
 from enum import Enum, auto
 from functools import cached_property
 from types import NoneType
@@ -41,6 +42,9 @@ If a class has more subclasses than this, as ``BaseModel`` may, none of them are
 """
 
 UNTYPED: Final = (Any, object, typing.NoReturn, typing.Never)
+
+DEFAULT_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque, Counter, str, int, float, bool, Decimal)
+"""The value types that a decoded ``defaultdict`` gets as its factory. Encoding checks that it had it."""
 
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 _MSGSPEC_COLLECTIONS: Final = (
@@ -400,13 +404,13 @@ def _form_of(bare: Any, origin: Any) -> Form:
     return Form.SCALAR
 
 
-def collection_of(origin: Any, items: Any) -> Any:
-    """Build a collection of the annotated type from a list of items or from a dict."""
+def collection_of(origin: Any, items: Any, factory: Any = None) -> Any:
+    """Build a collection of the annotated type from a list or a dict. A defaultdict gets ``factory``."""
     if origin in (abc.Set, abc.MutableSet):
         return set(items)
     if origin.__module__ == abc.Iterable.__module__:
         return items
-    return origin(None, items) if issubclass(origin, defaultdict) else origin(items)
+    return origin(factory, items) if issubclass(origin, defaultdict) else origin(items)
 
 
 def _names_of(kind: Any, form: Form) -> abc.Iterable[str]:
