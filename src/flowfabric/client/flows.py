@@ -57,7 +57,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowArgs,
     SubmitFlowResult,
 )
-from flowfabric.contracts.ids import IdempotencyKey, Name
+from flowfabric.contracts.ids import IdempotencyKey, Name, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
@@ -310,7 +310,7 @@ class Flow:
         while True:
             self._name_counts[kind] += 1
             number = self._name_counts[kind]
-            name = kind if number == 1 else f"{kind}-{number}"
+            name = kind if number == 1 else f"{plain_text(kind)}-{number}"
             if name not in self.members:
                 return name
 
@@ -440,7 +440,9 @@ class _FrozenClock:
 def _flow_id(namespace: str, idempotency_key: str | None) -> str:
     if not idempotency_key:
         return new_flow_id()
-    return str(uuid.uuid5(_KEYED_FLOWS, f"{len(namespace)}:{namespace}{idempotency_key}"))
+    return str(
+        uuid.uuid5(_KEYED_FLOWS, f"{len(namespace)}:{plain_text(namespace)}{plain_text(idempotency_key)}")
+    )
 
 
 _KEYED_FLOWS: Final = uuid.UUID("5f0c2c51-6a0e-4f6f-9a52-0d0d3e1f7a44")

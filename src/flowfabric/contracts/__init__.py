@@ -73,7 +73,7 @@ else:
     _INTERNAL: Final = frozenset({
         "Detail", "EventsLimit", "FrozenMeta", "Lanes", "NewExecutions", "PayloadSchema", "Result",
         "STATE_GROUPS", "TRACE_TAGS", "Tag", "WorkerTtlMs", "family_of", "hyphenate", "minted_at_ms",
-        "normal_word", "parse_state", "state_condition", "state_word",
+        "normal_word", "parse_state", "plain_text", "state_condition", "state_word",
     })  # fmt: skip
     """Internal names that subject modules define but that are left out of ``__all__``."""
 

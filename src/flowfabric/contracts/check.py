@@ -47,6 +47,8 @@ _TAG_KEY_RULES = (_PATTERN_RULES[TAG_KEY_PATTERN], _PATTERN_RULES[PREFIXED_TAG_K
 def check(command: Command[Any]) -> None:
     """Validate a command's fields against their limits, then run its cross-field checks.
 
+    An instance of a ``str`` subclass, such as a ``StrEnum`` member, is replaced in place by its plain text.
+
     Raises:
         InvalidInput: a check failed. The error names the field, value and rule, but hides bytes and secrets.
     """
@@ -55,8 +57,8 @@ def check(command: Command[Any]) -> None:
     command.validate()
 
 
-def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> None:
-    """Validate a value against its type hint, recursing into fields and items."""
+def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> Any:
+    """Validate a value against its type hint, recursing into fields and items. Return it with plain text."""
     base_type, rules, is_marked_secret = unwrap(hint)
     is_secret = is_secret or is_marked_secret
     kind, parts = get_origin(base_type) or base_type, get_args(base_type)
@@ -64,11 +66,12 @@ def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> None:
     if kind in (Union, UnionType):
         member = next((part for part in parts if unwrap(part)[0] is type(value)), None)
         if member is not None or not isinstance(parts[0], msgspec.StructMeta):
-            _check_value(value, member or parts[0], path, is_secret=is_secret)
-            return
+            return _check_value(value, member or parts[0], path, is_secret=is_secret)
         rule = "must be " + " or ".join(part.__name__ for part in parts if part is not NoneType)
     else:
         is_word = "takes_words" in rules and isinstance(value, str)
+        if kind is str and isinstance(value, str) and not is_word:
+            value = str.__str__(value)
         rule = (None if is_word else _type_violation(value, kind)) or _limit_violation(value, rules)
     if rule is not None:
         error_class = InvalidTagKey if rule in _TAG_KEY_RULES else InvalidInput
@@ -78,14 +81,21 @@ def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> None:
 
     if isinstance(value, msgspec.Struct):
         for name, field_hint in _fields_of(kind):
-            _check_value(getattr(value, name), field_hint, f"{path}.{name}", is_secret=is_secret)
+            field = _check_value(getattr(value, name), field_hint, f"{path}.{name}", is_secret=is_secret)
+            msgspec.structs.force_setattr(value, name, field)
     elif kind is dict:
+        entries = {}
         for key, entry in value.items():
-            _check_value(key, parts[0], f"{path}[{_safe_repr(key)}]", is_secret=is_secret)
-            _check_value(entry, parts[1], f"{path}[{_safe_repr(key)}]", is_secret=is_secret)
+            inner = f"{path}[{_safe_repr(key)}]"
+            plain_key = _check_value(key, parts[0], inner, is_secret=is_secret)
+            entries[plain_key] = _check_value(entry, parts[1], inner, is_secret=is_secret)
+        return entries
     elif kind in (tuple, frozenset):
-        for index, entry in enumerate(value):
+        return kind(
             _check_value(entry, parts[0], f"{path}[{index}]", is_secret=is_secret)
+            for index, entry in enumerate(value)
+        )
+    return value
 
 
 @cache

@@ -233,16 +233,24 @@ def quota_key_id_of(quota_policy_id: str, key: str | None) -> QuotaPolicyId:
     Without a key, return the policy's own id.
     """
     return (
-        str(uuid.uuid5(_UUID_NAMESPACE, f"quota key\x1f{quota_policy_id}\x1f{key}"))
+        str(uuid.uuid5(_UUID_NAMESPACE, f"quota key\x1f{quota_policy_id}\x1f{plain_text(key)}"))
         if key
         else quota_policy_id
     )
 
 
+def plain_text(name: str) -> str:
+    """Return an instance of a ``str`` subclass as a plain ``str``, and leave other values to validation.
+
+    Use it before a caller's name is formatted: a member of ``class Name(str, Enum)`` formats as ``Name.ONE``.
+    """
+    return str.__str__(name) if isinstance(name, str) else name
+
+
 def _id_of(kind: str, namespace: str, name: str) -> str:
     if _CANONICAL_UUID.fullmatch(name):
         return name
-    return str(uuid.uuid5(_UUID_NAMESPACE, f"{kind}\x1f{namespace}\x1f{name}"))
+    return str(uuid.uuid5(_UUID_NAMESPACE, f"{kind}\x1f{plain_text(namespace)}\x1f{plain_text(name)}"))
 
 
 def hyphenate(digits: str) -> str:
