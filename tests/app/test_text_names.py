@@ -5,6 +5,7 @@ import enum
 import pytest
 
 from flowfabric import Every, Task
+from flowfabric.contracts import ReadJournalArgs
 
 
 class Text(str):
@@ -59,3 +60,26 @@ async def test_a_str_subclass_works_as_its_text(ff, sim, named):
     assert [await run.result(), calls] == [[5, True, 1], [1]]
     assert (await ff.budget("team").status()).usage["tokens"] == 1
     assert "Name" not in repr(await run.view())
+
+
+@pytest.mark.parametrize("base", [enum.StrEnum, str], ids=["StrEnum", "str and Enum"])
+async def test_a_journal_has_the_same_names_as_with_plain_text(ff, sim, base):
+    def member(text):
+        return enum.Enum("Name", {"ONE": text}, type=base).ONE
+
+    @ff.handler
+    async def order(task: Task, is_plain: bool) -> None:
+        named = str if is_plain else member
+
+        async def charge() -> None:
+            await task.step(named("inner"), int)
+
+        await task.step(named("charge"), charge)
+        await task.set_tags({named("stage"): "paid"})
+        await task.create_waitpoint(named("hook"))
+
+    runs = [await ff.submit(order, is_plain) for is_plain in (True, False)]
+    await sim.settle()
+    reads = (ReadJournalArgs(execution_id=run.execution_id) for run in runs)
+    plain, other = [[entry.name for entry in (await ff.engine.execute(read)).entries] for read in reads]
+    assert other == plain

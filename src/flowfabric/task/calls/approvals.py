@@ -28,6 +28,7 @@ from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.check import check
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
+from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.core.roles import Role
@@ -106,7 +107,7 @@ class ApprovalWait:
         self._payload_type = payload_type
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
-        asked = terms.of, quorum, question, call and call.data
+        name, asked = plain_text(name), (terms.of, quorum, question, call and call.data)
         self._first = runtime.journal.next_key(name, fingerprint=digest_of, arguments=asked)
         self._name, self._terms, self._call = name, terms, call
         self._schema = schema if call is None else call.answer_schema(schema)

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import encode_value
-from flowfabric.contracts.ids import Tags
+from flowfabric.contracts.ids import Tags, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.tags import WriteTagsArgs
@@ -69,7 +69,8 @@ async def _write_once(
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
     journal, journal_key = runtime.journal, None
     if not is_inside_step():
-        listed = ", ".join(map(repr, sorted(values)))[: NAME_CHARS_MAX // 2]
+        keys = map(plain_text, values) if role is Role.TAGS else values
+        listed = ", ".join(map(repr, sorted(keys)))[: NAME_CHARS_MAX // 2]
         journal_key = journal.next_key(
             f"{method} {listed}", alike="from threads", fingerprint=digest_of, arguments=values
         )

@@ -22,6 +22,7 @@ from flowfabric import errors
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.conditions import ByName, ResumeCondition, Single
+from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.policy import TimeoutBehavior
@@ -82,7 +83,7 @@ async def wait_for_signal(
     prompt: Prompt | None,
 ) -> ReceivedSignal:
     """Implement ``Task.wait_for_signal``."""
-    journal = runtime.journal
+    journal, name = runtime.journal, plain_text(name)
     first = journal.next_key(name)
     published_id = "" if waitpoint is None else waitpoint.waitpoint_id
     question = None if prompt is None else Question(runtime, first, prompt, published_id)

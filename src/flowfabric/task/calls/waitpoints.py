@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec.schemas import payload_schema
+from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.core.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
@@ -19,7 +20,7 @@ async def create_waitpoint(
 ) -> PublishedWaitpoint:
     """Implement ``Task.create_waitpoint``."""
     journal = runtime.journal
-    journal_key = journal.next_key(f"waitpoint {key}")
+    journal_key = journal.next_key(f"waitpoint {plain_text(key)}")
     async with journal.call(journal_key) as call:
         if (entry := journal.find(journal_key, Role.WAITPOINT)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)

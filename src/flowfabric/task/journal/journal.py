@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
+from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
@@ -183,6 +184,8 @@ class Journal(Entries):
             InvalidInput: the call is inside the transaction of a database step.
         """
         branch = self.branch()
+        if type(name) is not str:
+            name = plain_text(name)
         if branch.is_in_step and any(
             isinstance(scope, Try) and scope.in_transaction for scope in branch.cancel_scopes
         ):
