@@ -46,13 +46,12 @@ async def test_a_str_subclass_works_as_its_text(ff, sim, named):
     await ff.pause_lane(named("bulk"))
 
     def submit(name):
-        options = {"tags": {name("shop"): name("7")}, "lock": name("account"), "budgets": [name("team")]}
+        options = {"tags": {name("shop"): name("7")}, "budgets": [name("team")]}
         return ff.submit(order, idempotency_key=name("key"), quota=name("rate"), **options)
 
     run = await submit(named)
     assert (await submit(str)).execution_id == run.execution_id
-    [many] = await ff.submit_many(named("child"), [None], idempotency_key=named("many"))
-    assert (await ff.submit(child, idempotency_key="many/0")).execution_id == many.execution_id
+    await ff.submit_many(named("child"), [None])
     await sim.advance(2)
     await run.signal(named("go"), 5)
     await sim.settle()

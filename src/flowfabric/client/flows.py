@@ -440,9 +440,7 @@ class _FrozenClock:
 def _flow_id(namespace: str, idempotency_key: str | None) -> str:
     if not idempotency_key:
         return new_flow_id()
-    return str(
-        uuid.uuid5(_KEYED_FLOWS, f"{len(namespace)}:{plain_text(namespace)}{plain_text(idempotency_key)}")
-    )
+    return str(uuid.uuid5(_KEYED_FLOWS, f"{len(namespace)}:{plain_text(namespace)}{idempotency_key}"))
 
 
 _KEYED_FLOWS: Final = uuid.UUID("5f0c2c51-6a0e-4f6f-9a52-0d0d3e1f7a44")

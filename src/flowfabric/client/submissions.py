@@ -519,7 +519,7 @@ def with_own_keys(commands: list[CreateExecutionArgs]) -> list[CreateExecutionAr
     """Derive each command's own idempotency key from their shared key: ``key/0``, ``key/1`` and so on."""
     if not commands or not (key := commands[0].idempotency_key):
         return commands
-    return [replace(command, idempotency_key=key + f"/{index}") for index, command in enumerate(commands)]
+    return [replace(command, idempotency_key=f"{key}/{index}") for index, command in enumerate(commands)]
 
 
 def _with_runs(refusal: Exception, runs: list[Run[Any]], unconfirmed: list[int]) -> Exception:

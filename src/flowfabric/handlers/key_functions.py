@@ -7,7 +7,7 @@ from uuid import UUID
 
 from flowfabric.codec import decode_value
 from flowfabric.codec.type_hints import signature_of
-from flowfabric.contracts.ids import Name, plain_text
+from flowfabric.contracts.ids import Name
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
@@ -120,7 +120,7 @@ class KeyFunction:
             key = self._function(decode_value(payload, encoding))
         if key is not None and not isinstance(key, (str, int, UUID)):
             raise refusal(self._option, key, "its function returns a str, an int, a UUID or None")
-        return None if key is None else _text_of(key)
+        return None if key is None else str(key)
 
 
 def submitted_lock(
@@ -142,10 +142,6 @@ def lock_name(key: object) -> str | None:
     """
     if key is None:
         return None
-    name = _text_of(key) if isinstance(key, (str, int, UUID)) else key
+    name = str(key) if isinstance(key, (int, UUID)) else key
     require(name, Name, "lock", f"1 to {NAME_CHARS_MAX} characters without control characters")
     return str(name)
-
-
-def _text_of(key: str | int | UUID) -> str:
-    return plain_text(key) if isinstance(key, str) else str(key)
