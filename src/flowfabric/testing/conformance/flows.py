@@ -832,6 +832,23 @@ class JoinScenarios(StoreSuite):
         )
         assert isinstance(await bed.refused(claimed), errors.InvalidDependency)
 
+    async def test_a_dropped_member_releases_the_upstreams_that_only_it_needed(self, bed: Bed) -> None:
+        flow = await graph(bed, "abcdefg")
+        await flow.connect("ab bc cf ef dc dg", {"f": AnyOfEdges()})
+        await flow.run("e")
+        await bed.settle()
+        states = await flow.states()
+        assert [name for name in states if states[name] is PublicState.CANCELLED] == ["a", "b", "c"]
+        await flow.run("d", "f", "g")
+        assert await flow.flow_state() == "completed"
+
+    async def test_a_dropped_member_lets_its_upstreams_run_if_its_join_says_so(self, bed: Bed) -> None:
+        flow = await graph(bed, "abcd")
+        await flow.connect("ab bd cd", {"b": AnyOfEdges(on_satisfied=LET_RUN), "d": AnyOfEdges()})
+        await flow.run("c")
+        await bed.settle()
+        assert [await bed.state(flow.ids[name]) for name in "ab"] == [WAITING, PublicState.CANCELLED]
+
     async def test_results_are_handed_down(self, bed: Bed) -> None:
         flow = await graph(bed, "abc")
         await flow.connect("ac", passing=True, seal=False)

@@ -192,7 +192,12 @@ def _release_upstreams(work: Work, group: EdgeGroup) -> None:
 
     The message cancels the member unless another join still needs it.
     """
-    if isinstance(group.policy, AllOfEdges) or _lets_run(group.policy):
+    if not isinstance(group.policy, AllOfEdges):
+        _queue_unneeded(work, group)
+
+
+def _queue_unneeded(work: Work, group: EdgeGroup) -> None:
+    if _lets_run(group.policy):
         return
     cause = f"unneeded/{group.execution_id}"
     messages = [
@@ -324,6 +329,7 @@ def is_lost_sink(member: Execution, node: FlowNode | None) -> bool:
 def cancel_if_unneeded(work: Work, member: Execution) -> None:
     """Cancel an unfinished member if none of its downstream joins needs it any more.
 
+    A member that is cancelled in this way needs nothing either, so its upstreams are checked next.
     A replayed member is not cancelled: its edges are already resolved, and the replay was explicitly
     requested.
     """
@@ -331,13 +337,23 @@ def cancel_if_unneeded(work: Work, member: Execution) -> None:
     if is_terminal(member) or node is None or member.flow_id is None:
         return
     pending = [edge for edge in edges_at(work, member.flow_id, node.outgoing) if edge.state == PENDING]
-    groups = get_records(work, EdgeGroup, [edge.downstream_execution_id for edge in pending])
-    if pending and all(
-        group.state is not EdgeGroupState.PENDING and not _lets_run(group.policy) for group in groups
+    ids = [edge.downstream_execution_id for edge in pending]
+    work.load(*[key_for(record_type, name) for name in ids for record_type in (EdgeGroup, Execution)])
+    joins = list(zip(get_records(work, EdgeGroup, ids), get_records(work, Execution, ids), strict=True))
+    if not joins or any(
+        _lets_run(group.policy)
+        or (group.state is EdgeGroupState.PENDING and child.cancelled_by != JOIN_DECIDED)
+        for group, child in joins
     ):
-        satisfied = any(group.state is EdgeGroupState.SATISFIED for group in groups)
-        reason = SIBLING_QUORUM_SATISFIED if satisfied else SIBLING_QUORUM_IMPOSSIBLE
-        cancel(work, work.edit(member), reason, JOIN_DECIDED)
+        return
+    satisfied = any(
+        group.state is EdgeGroupState.SATISFIED or child.cancellation_reason == SIBLING_QUORUM_SATISFIED
+        for group, child in joins
+    )
+    reason = SIBLING_QUORUM_SATISFIED if satisfied else SIBLING_QUORUM_IMPOSSIBLE
+    cancel(work, work.edit(member), reason, JOIN_DECIDED)
+    if node.incoming:
+        _queue_unneeded(work, get_record(work, EdgeGroup, member.execution_id))
 
 
 def _lets_run(policy: EdgeDependencyPolicy) -> bool:
