@@ -910,6 +910,18 @@ class ReplayScenarios(StoreSuite):
         replay = ReplayExecutionArgs(execution_id=flow.ids["a"])
         assert isinstance(await bed.refused(replay), errors.FlowAlreadyTerminal)
 
+    async def test_a_join_that_a_replay_decides_drops_the_other_upstreams(self, bed: Bed) -> None:
+        flow = await graph(bed, "abc")
+        await flow.connect("ac bc", {"c": AnyOfEdges()})
+        await flow.fail("a", "b")
+        for name in "ab":
+            await bed.execute(ReplayExecutionArgs(execution_id=flow.ids[name]))
+        await flow.run("a")
+        await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["c"]))
+        await flow.run("c")
+        assert await bed.state(flow.ids["b"]) is PublicState.CANCELLED
+        assert await flow.flow_state() == "completed"
+
 
 class FlowCancelScenarios(StoreSuite):
     """Tests for cancelling a flow."""

@@ -446,6 +446,7 @@ def reopen_join(work: Work, child: Execution) -> None:
         raise errors.DepsNotSatisfied(execution_id=child.execution_id, upstream_execution_id=failed_ids[0])
     if group.state is EdgeGroupState.SATISFIED:
         group.decided_at = work.now
+        _release_upstreams(work, group)
     child.unresolved_dependencies = open_dependencies(group)
 
 
