@@ -92,6 +92,30 @@ class TestRunning:
             assert await run.member(three).result() == 3
             assert await run.state() == "completed"
 
+    @pytest.mark.parametrize("in_handler", [False, True])
+    async def test_a_member_keeps_the_values_that_it_was_added_with(
+        self, app: FlowFabric, in_handler: bool
+    ) -> None:
+        @app.handler
+        async def export(task: Task, regions: list[str]) -> list[str]:
+            return [*regions, task.tags["team.region"]]
+
+        async def submit() -> dict[str, Any]:
+            flow, regions, tags = app.flow("exports"), [""], {}
+            for region in ("eu", "us"):
+                regions[0] = tags["team.region"] = region
+                flow.add(export, regions, name=region, tags=tags)
+                flow.add(export.bind(regions), name=f"bound {region}", tags=tags)
+            return await (await app.submit_flow(flow)).result(timeout=60)
+
+        @app.handler
+        async def submitter(task: Task) -> dict[str, Any]:
+            return await submit()
+
+        async with working(app):
+            results = await ((await app.submit(submitter)).result(timeout=60) if in_handler else submit())
+        assert results == {name: [name[-2:]] * 2 for name in ("eu", "us", "bound eu", "bound us")}
+
     async def test_inputs_come_under_the_names_of_the_members(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
         left, right = flow.add("number", 1, name="left"), flow.add("number", 2, name="right")

@@ -12,13 +12,14 @@ A member can only depend on members that were added before it, so a flow built h
 from __future__ import annotations
 
 import asyncio
+import copy
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Container, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Mapping, MappingView
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, TypeAlias, TypeVar, Unpack, cast, overload
 
 import msgspec
 
@@ -65,7 +66,7 @@ from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
-from flowfabric.handlers import require_handler, unbound
+from flowfabric.handlers import BoundCall, require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, require_one_input
@@ -178,8 +179,34 @@ class _MemberSpec(msgspec.Struct, frozen=True):
 
     member: Member[Any]
     value: Any
+    """A copy of the input, taken when the member was added."""
+    given: Any
+    """The caller's own object. Journals identify a flow's submission by these."""
     join: Join
     options: SubmitOptions
+
+
+def _snapshot(value: Any) -> Any:
+    """Return a copy of an input or an option that later changes to the original do not reach."""
+    if isinstance(value, BoundCall):
+        call = copy.copy(value)
+        call.arguments = _snapshot(value.arguments)
+        return call
+    if isinstance(value, Iterator):
+        return iter([_snapshot(item) for item in value])
+    with suppress(TypeError, RecursionError, copy.Error):
+        return copy.deepcopy(value)
+    if isinstance(value, memoryview):
+        return value.tobytes()
+    with suppress(RecursionError):
+        if isinstance(value, Mapping):
+            return {key: _snapshot(item) for key, item in value.items()}
+        if isinstance(value, (list, MappingView)):
+            return [_snapshot(item) for item in cast("Iterable[Any]", value)]
+        if type(value) is tuple:
+            return tuple(map(_snapshot, value))
+    # Python cannot copy this object. The submission refuses it, unless its type has its own encoding.
+    return value
 
 
 class Flow:
@@ -266,7 +293,7 @@ class Flow:
 
         Args:
             handler: a registered handler, a bound call, or the name of a kind that a worker handles.
-            input: the handler's input: any JSON-serialisable value, or bytes.
+            input: the handler's input: any JSON-serialisable value, or bytes. It is copied at once.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
             after: the members that must succeed first. ``task.inputs()`` returns their results.
             name: the member's name in this flow. Defaults to its kind, with a number appended if another
@@ -294,9 +321,13 @@ class Flow:
         for upstream in join.upstreams:
             if self.members.get(upstream.name) is not upstream:
                 raise ValueError(f"{upstream!r} is not a member of this flow")
+        copied = _snapshot(value)
+        for option in ("tags", "policy", "budgets", "limits"):
+            if option in options:
+                options[option] = _snapshot(options[option])
         member: Member[Any] = Member(self, self._name(handler, name), handler)
         self.members[member.name] = member
-        self._parts.append(_MemberSpec(member, value, join, options))
+        self._parts.append(_MemberSpec(member, copied, value, join, options))
         return member
 
     def _name(self, handler: Handler[..., Any] | str, requested: str | None) -> str:
@@ -333,7 +364,7 @@ class Flow:
                 await sender.execute(command)
             return FlowSubmitted(flow_id=own_id, execution_ids=())
 
-        sender, inputs = Sender(engine, submissions.namespace), tuple(part.value for part in self._parts)
+        sender, inputs = Sender(engine, submissions.namespace), tuple(part.given for part in self._parts)
         outcome = await calls.call(sender, ("submit_flow", self.kind), create, SubmitFlowResult, inputs)
         ids = {name: _member_id(outcome.flow_id, name) for name in self.members}
         return self.run(engine, submissions, outcome, ids)
