@@ -136,7 +136,7 @@ def _join(member: MemberDocument, members: dict[str, Member[Any]]) -> Join:
     after = member.after
     if not isinstance(after, JoinDocument):
         return all_of(*upstreams)
-    if bool(after.any_of) == bool(after.quorum and after.of):
+    if (after.quorum or after.of) if after.any_of else not (after.quorum and after.of):
         raise ValueError('\'after\' is a name, a list of names, {"any_of": …} or {"quorum": k, "of": …}')
     if after.any_of:
         return any_of(*upstreams, cancel_remaining=after.cancel_remaining)

@@ -125,6 +125,14 @@ def test_a_key_finds_the_first_flow(shell: Shell) -> None:
         ({"a": {"kind": "a", "after": "b"}, "b": {"kind": "b", "after": "a"}}, "comes after itself"),
         ({"a": {"kind": "a", "after": "nobody"}}, "an unknown member"),
         ({"a": {"kind": "a", "after": {"of": ["b"]}}, "b": {"kind": "b"}}, "'after' is a name"),
+        (
+            {"a": {"kind": "a", "after": {"quorum": 2, "any_of": ["b"]}}, "b": {"kind": "b"}},
+            "'after' is a name",
+        ),
+        (
+            {"a": {"kind": "a", "after": {"of": ["c"], "any_of": ["b"]}}, "b": {"kind": "b"}},
+            "'after' is a name",
+        ),
         ({"a": {"kind": "a", "colour": "red"}}, "colour"),
         ({"a": {"kind": "a", "delay": "soon"}}, "not a duration"),
         ({"a": {}}, "kind"),
