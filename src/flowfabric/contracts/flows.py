@@ -719,7 +719,7 @@ class FlowReplayed(Value):
 
 
 class ReplayFlowArgs(Command[FlowReplayed]):
-    """Replay a flow's failed, expired and skipped members, upstreams first."""
+    """Replay a flow's failed, expired and skipped members, and the dropped ones that they need, in order."""
 
     flow_id: FlowId
     keep_journal: bool = False

@@ -38,7 +38,15 @@ from flowfabric.core.commands import CancelFlowMemberArgs
 from flowfabric.core.filters import FAILURES
 from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, index_scope
 from flowfabric.core.records import Flow, FlowMember, FlowNode, FlowProgress, flow_identity, key_for
-from flowfabric.core.rules.flows.graph import CANCELLED, COMPLETED, FAILED, flow_state
+from flowfabric.core.rules.flows.graph import (
+    CANCELLED,
+    COMPLETED,
+    DROPPED,
+    FAILED,
+    flow_state,
+    unmet_upstreams,
+)
+from flowfabric.core.rules.flows.joins import counted_as
 from flowfabric.core.rules.flows.members import CANCELLING, MEMBERS_SHOWN_MAX
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.bulk import REFUSALS_KEPT, refusals_among
@@ -149,6 +157,7 @@ async def _cancel_members(engine: Context, flow_id: str, count: int) -> tuple[st
 async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope) -> FlowReplayed:
     """Replay a flow's failed, expired and skipped members in dependency order.
 
+    Members that a join has dropped are replayed too if the join of a replayed member needs them again.
     If the call is interrupted, calling it again replays the remaining members.
 
     Raises:
@@ -157,12 +166,21 @@ async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope)
     graph = await read_flow_graph(engine, ReadFlowGraphArgs(flow_id=args.flow_id), envelope)
     if graph is None:
         raise errors.FlowNotFound(flow_id=args.flow_id)
-    ids = [member.execution_id for member in graph.members if member.public_state in REPLAYED_STATES]
+    states = (*REPLAYED_STATES, PublicState.CANCELLED)
+    ids = [member.execution_id for member in graph.members if member.public_state in states]
+    ended = await load_executions(engine, ids, envelope.namespace)
     generations = {
         member.execution_id: member.replay_count
-        for member in await load_executions(engine, ids, envelope.namespace)
+        for member in ended
         if public_state(member) in REPLAYED_STATES
     }
+    dropped = {member.execution_id: member.replay_count for member in ended if counted_as(member) == DROPPED}
+    upstreams, unvisited = unmet_upstreams(graph), list(generations)
+    while unvisited:
+        for upstream in upstreams[unvisited.pop()]:
+            if upstream in dropped:
+                generations[upstream] = dropped.pop(upstream)
+                unvisited.append(upstream)
     order = TopologicalSorter[str](dict.fromkeys(generations, ()))
     for edge in graph.edges:
         if edge.upstream in generations and edge.downstream in generations:

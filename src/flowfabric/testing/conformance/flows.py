@@ -922,6 +922,18 @@ class ReplayScenarios(StoreSuite):
         assert await bed.state(flow.ids["b"]) is PublicState.CANCELLED
         assert await flow.flow_state() == "completed"
 
+    async def test_replaying_a_flow_replays_the_dropped_members_that_it_needs(self, bed: Bed) -> None:
+        flow = await graph(bed, "abcdefgh")
+        await flow.connect("ae be de cd fh gh", {"e": QuorumOfEdges(k=3), "h": AnyOfEdges()})
+        await flow.run("f")
+        await flow.fail("a", "h")
+        await bed.settle()
+        replayed = await bed.execute(ReplayFlowArgs(flow_id=flow.flow_id))
+        assert (replayed.replayed, replayed.refused) == (6, 0)
+        await flow.run(*"abcdeh")
+        assert await bed.state(flow.ids["g"]) is PublicState.CANCELLED
+        assert await flow.flow_state() == "completed"
+
 
 class FlowCancelScenarios(StoreSuite):
     """Tests for cancelling a flow."""

@@ -443,7 +443,12 @@ def reopen_join(work: Work, child: Execution) -> None:
             for member in upstreams
             if member is not None and _ended_unsuccessfully(member)
         ]
-        raise errors.DepsNotSatisfied(execution_id=child.execution_id, upstream_execution_id=failed_ids[0])
+        raise errors.DepsNotSatisfied(
+            "The member's join cannot be satisfied. First replay its upstream members that did not succeed, "
+            "including those that the join cancelled, or replay the whole flow.",
+            execution_id=child.execution_id,
+            upstream_execution_id=failed_ids[0],
+        )
     if group.state is EdgeGroupState.SATISFIED:
         group.decided_at = work.now
         _release_upstreams(work, group)
