@@ -191,6 +191,21 @@ class TestRunning:
         assert "Of its 6 members, 'part 0' failed: " in words
         assert words.endswith("'part 2' failed: flowfabric.Fatal: no such luck; and 2 more")
 
+    @pytest.mark.parametrize("ending", ["failed", "cancelled"])
+    async def test_a_failed_flow_names_the_cause_before_tolerated_failures(
+        self, handled: FlowFabric, ending: str
+    ) -> None:
+        flow = handled.flow("order")
+        mirrors = [flow.add("broken") for _ in range(3)]
+        fetched = any_of(*mirrors, flow.add("number", 1), cancel_remaining=False)
+        flow.add("total", after=flow.add("broken", name="charge", after=fetched))
+        run = await handled.submit_flow(flow)
+        if ending == "cancelled":
+            await run.member("charge").cancel()
+        async with working(handled):
+            with pytest.raises(FlowRunFailed, match=f"members, 'charge' {ending}: .*; and 1 more"):
+                await run.result(timeout=60)
+
     async def test_a_result_that_takes_too_long_is_not_waited_for(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
         flow.add("number", 1)

@@ -46,6 +46,7 @@ from flowfabric.contracts.flows import (
     EdgeDependencyPolicy,
     FlowCancellationPolicy,
     FlowExists,
+    FlowGraph,
     FlowMemberInfo,
     FlowSnapshot,
     FlowSubmitted,
@@ -55,6 +56,7 @@ from flowfabric.contracts.flows import (
     NewEdge,
     OnSatisfied,
     QuorumOfEdges,
+    ReadFlowGraphArgs,
     SubmitFlowArgs,
     SubmitFlowResult,
 )
@@ -62,6 +64,7 @@ from flowfabric.contracts.ids import IdempotencyKey, Name
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.flow_failures import failed_members
 from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.engine.outages import reading_values
@@ -570,6 +573,12 @@ class FlowRun:
             raise FlowNotFound(flow_id=self.flow_id)
         return page
 
+    async def _read_graph(self, sender: Sender) -> FlowGraph:
+        graph = await sender.execute(ReadFlowGraphArgs(flow_id=self.flow_id))
+        if graph is None:
+            raise FlowNotFound(flow_id=self.flow_id)
+        return graph
+
     async def _members_in(self, sender: Sender, states: Container[PublicState]) -> list[FlowMemberInfo]:
         pages = [await self._read_members(sender, None)]
         while pages[-1].next_cursor is not None:
@@ -692,20 +701,15 @@ class FlowRun:
         return Ended(completed, max((member.completed_at or 0 for member in views.values()), default=None))
 
     async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
-        """Describe why a flow failed by listing its failed members.
-
-        If no member failed, list the cancelled or skipped members instead.
-        """
+        """Describe why a flow failed by listing the first of its ``failed_members``."""
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
-        states = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
-        states = states or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
-        count = sum(view.outcomes.get(state, 0) for state in states)
+        failed = failed_members(await self._read_graph(sender))
         reasons = [
-            f"{names.get(member.execution_id, member.execution_kind)!r} "
+            f"{names.get(member.execution_id, member.name or member.execution_kind)!r} "
             f"{member.public_state}: {member.failure_reason}"
-            for member in (await self._members_in(sender, states))[: min(count, FAILURES_SHOWN)]
+            for member in failed[:FAILURES_SHOWN]
         ]
-        rest = f"; and {count - len(reasons)} more" if count > len(reasons) else ""
+        rest = f"; and {len(failed) - len(reasons)} more" if len(failed) > len(reasons) else ""
         return f"Flow {self.flow_id} failed. Of its {view.node_count} members, {'; '.join(reasons)}{rest}"
 
     async def cancel(

@@ -36,8 +36,10 @@ from flowfabric.contracts.flows import (
     ListFlowsArgs,
     PartiallyCancelled,
     QuorumOfEdges,
+    ReadFlowGraphArgs,
 )
 from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
+from flowfabric.core.flow_failures import failed_members
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import FlowNotFound
 
@@ -107,9 +109,10 @@ async def _show(arguments: Namespace) -> int:
             upstreams[member_id] = [
                 edge.upstream_execution_id for edge in (await engine.execute(incoming)).edges
             ]
-    failed = [member for member in page.members if member.public_state in ("failed", "expired")][
-        :FAILURES_SHOWN
-    ]
+        has_failures = view.outcomes.keys() & {"failed", "expired"}
+        graph = await engine.execute(ReadFlowGraphArgs(flow_id=flow_id)) if has_failures else None
+    failures = [] if graph is None else failed_members(graph)
+    failed = [member for member in failures if member.public_state in ("failed", "expired")][:FAILURES_SHOWN]
     fields = [
         ("flow", view.flow_id),
         ("kind", view.flow_kind),

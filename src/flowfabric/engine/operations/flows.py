@@ -36,6 +36,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.commands import CancelFlowMemberArgs
 from flowfabric.core.filters import FAILURES
+from flowfabric.core.flow_failures import unmet_upstreams
 from flowfabric.core.indexes import EVERYWHERE, FLOWS, FLOWS_CREATED, index_scope
 from flowfabric.core.records import Flow, FlowMember, FlowNode, FlowProgress, flow_identity, key_for
 from flowfabric.core.rules.flows.graph import (
@@ -44,7 +45,6 @@ from flowfabric.core.rules.flows.graph import (
     DROPPED,
     FAILED,
     flow_state,
-    unmet_upstreams,
 )
 from flowfabric.core.rules.flows.joins import counted_as
 from flowfabric.core.rules.flows.members import CANCELLING, MEMBERS_SHOWN_MAX

@@ -7,7 +7,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.contracts.flows import EdgeGroupState, FlowCancellationPolicy, FlowGraph
+from flowfabric.contracts.flows import FlowCancellationPolicy
 from flowfabric.contracts.limits import FLOW_NODES_MAX
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.inline_graphs import derive
@@ -201,20 +201,6 @@ def edges_of(work: Work, flow: Flow, execution_id: str, *, outgoing: bool) -> li
             )
         edges.append(edge)
     return edges
-
-
-def unmet_upstreams(graph: FlowGraph) -> dict[str, list[str]]:
-    """Map each member to its upstream members, or to an empty list if its join is satisfied."""
-    upstreams: dict[str, list[str]] = {member.execution_id: [] for member in graph.members}
-    unmet = {
-        member.execution_id
-        for member in graph.members
-        if member.join is not None and member.join.group_state is not EdgeGroupState.SATISFIED
-    }
-    for edge in graph.edges:
-        if edge.downstream in unmet and edge.upstream in upstreams:
-            upstreams[edge.downstream].append(edge.upstream)
-    return upstreams
 
 
 def refuse_cycles(work: Work, flow: Flow, edges: Sequence[Edge], nodes_max: int) -> None:
