@@ -288,8 +288,18 @@ class TestHolding:
         found = handled.flow_run((await handled.submit_flow(flow)).flow_id)
         with pytest.raises(LookupError, match="use members"):
             found.member("number")
-        with pytest.raises(LookupError, match="submitted elsewhere"):
-            await found.result()
+
+    async def test_a_flow_that_was_submitted_elsewhere_has_its_result(self, handled: FlowFabric) -> None:
+        @handled.handler
+        async def collect(task: Task, flow_id: str) -> dict[str, Any]:
+            return await handled.flow_run(flow_id).result()
+
+        flow = handled.flow("sums")
+        flow.add("total", after=[flow.add("number", 1), flow.add("number", 2)], name="sum")
+        flow_id = (await handled.submit_flow(flow)).flow_id
+        async with working(handled):
+            assert await (await handled.submit(collect, flow_id)).result(timeout=60) == {"sum": 3}
+            assert await handled.flow_run(flow_id).result(timeout=60) == {"sum": 3}
 
     async def test_a_flow_that_is_not_there_is_not_found(self, handled: FlowFabric) -> None:
         gone = handled.flow_run("00000000-0000-4000-8000-000000000000")

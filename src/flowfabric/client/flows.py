@@ -34,7 +34,7 @@ from flowfabric.client.run_calls import (
     timeout_ms_of,
 )
 from flowfabric.client.runs import ENDED as RUN_ENDED
-from flowfabric.client.runs import SAFETY_POLL_MS, Run
+from flowfabric.client.runs import SAFETY_POLL_MS, Run, result_of
 from flowfabric.client.submissions import Submissions, SubmitOptions, require_options
 from flowfabric.client.timeouts import result_timeout
 from flowfabric.contracts.flows import (
@@ -649,7 +649,8 @@ class FlowRun:
         """Wait for the flow to end, and return the results of its final members, keyed by name.
 
         A member is final if no other member depends on it. A member that was cancelled because its join no
-        longer needed it is omitted.
+        longer needed it is omitted. A handle from ``ff.flow_run`` returns plain JSON values, and uses the
+        execution id for a member that has no name of its own.
 
         Args:
             timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not
@@ -658,14 +659,7 @@ class FlowRun:
         Raises:
             TimeoutError: the timeout expired before the flow ended.
             FlowRunFailed, FlowRunCancelled: the flow ended without completing.
-            LookupError: this handle does not know the members' names, because it did not come from
-                ``submit_flow``.
         """
-        if self._members is None:
-            raise LookupError(
-                f"flow {self.flow_id} was submitted elsewhere, so this handle does not know its members' "
-                "names; iterate over members() instead"
-            )
 
         async def look(sender: Sender) -> Ended | Open:
             status = await self._look(sender)
@@ -679,6 +673,8 @@ class FlowRun:
             awaited = Awaited(f"the flow {self.flow_id}", look, dict[str, RunView], self._wait_here)
             name = "flow.result", self.flow_id
             views = await calls.wait(self._sender, name, awaited, timeout_ms_of(timeout))
+        if self._members is None:
+            return {name: result_of(view, Any) for name, view in views.items()}
         return {name: self.member(name).result_of(views[name]) for name in self._last if name in views}
 
     async def _outcome(self, sender: Sender, view: FlowSnapshot) -> Ended:
@@ -692,13 +688,30 @@ class FlowRun:
         if view.public_flow_state == "failed":
             failed = FlowRunFailed(await self._failures(sender, view), flow_id=self.flow_id, **view.outcomes)
             return Ended(None, None, failed)
-        reads = [ReadRunArgs(execution_id=self.member(name).execution_id) for name in self._last]
+        final = await self._final_members(sender)
+        reads = [ReadRunArgs(execution_id=execution_id) for execution_id in final.values()]
         with reading_values():
-            views = dict(zip(self._last, await asyncio.gather(*map(sender.execute, reads)), strict=True))
+            views = dict(zip(final, await asyncio.gather(*map(sender.execute, reads)), strict=True))
         completed = {
             name: member for name, member in views.items() if member.public_state is PublicState.COMPLETED
         }
         return Ended(completed, max((member.completed_at or 0 for member in views.values()), default=None))
+
+    async def _final_members(self, sender: Sender) -> dict[str, str]:
+        """Return the execution ids of the members on which no other member depends, keyed by name."""
+        if self._members is not None:
+            return {name: self._members[name].execution_id for name in self._last}
+        graph = await self._read_graph(sender)
+        upstreams = {edge.upstream for edge in graph.edges}
+        final = [member for member in graph.members if member.execution_id not in upstreams]
+        # Stored names are optional, and long ones are truncated, so they need not be unique.
+        uses = Counter(member.name for member in final)
+        return {
+            member.name
+            if member.name and uses[member.name] == 1
+            else member.execution_id: member.execution_id
+            for member in final
+        }
 
     async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
         """Describe why a flow failed by listing the first of its ``failed_members``."""
