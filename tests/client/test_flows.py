@@ -230,6 +230,8 @@ class TestHolding:
         await run.cancel(policy="cancel_flow_only")
         assert await run.state() == "cancelled"
         assert await run.member(one).state() is PublicState.DELAYED
+        await run.cancel(wait=True)
+        assert await run.member(one).state() is PublicState.CANCELLED
 
     async def test_an_unknown_policy_is_refused_and_changes_nothing(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")

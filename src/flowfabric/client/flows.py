@@ -30,7 +30,6 @@ from flowfabric.client.run_calls import (
     Sender,
     handler_calls,
     journalled,
-    send,
     timeout_ms_of,
 )
 from flowfabric.client.runs import ENDED as RUN_ENDED
@@ -732,7 +731,9 @@ class FlowRun:
         policy: FlowCancellationPolicy | str = FlowCancellationPolicy.CANCEL_ALL,
         wait: bool = False,
     ) -> CancelFlowResult:
-        """Cancel the flow. A flow that has already ended is not changed.
+        """Cancel the flow. A flow that has completed or failed is not changed.
+
+        Cancelling again with a policy that selects more members cancels those too.
 
         Args:
             reason: the reason to record with the cancellation.
@@ -749,5 +750,23 @@ class FlowRun:
         except ValueError as error:
             known = ", ".join(FlowCancellationPolicy)
             raise InvalidInput(field="policy", value=repr(policy), rule=f"one of {known}") from error
-        cancel = CancelFlowArgs(flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait)
-        return await send(self._sender, ("flow.cancel", self.flow_id), cancel)
+        cancel = CancelFlowArgs(
+            flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait, escalate=True
+        )
+        return await journalled(
+            self._sender,
+            ("flow.cancel", self.flow_id),
+            lambda sender: sender.execute(cancel),
+            CancelFlowResult,
+            (_Cancellation(self.flow_id, reason, chosen, wait),),
+        )
+
+
+class _Cancellation(msgspec.Struct, frozen=True):
+    """The fields by which journals identify a call of ``FlowRun.cancel``. They must never change."""
+
+    flow_id: str
+    reason: str
+    cancellation_policy: FlowCancellationPolicy
+    wait: bool
+    now: None = None

@@ -223,6 +223,8 @@ class CancelFlowArgs(Command[CancelFlowResult]):
     cancellation_policy: FlowCancellationPolicy
     wait: bool = False
     now: TimestampMs | None = None
+    escalate: bool = False
+    """Whether a policy that selects more members replaces that of an earlier cancellation."""
 
 
 class FlowCancelStarted(Outcome, tag="Cancelled"):
@@ -252,6 +254,8 @@ class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
     reason: Text
     cancellation_policy: FlowCancellationPolicy
     now: TimestampMs | None = None
+    escalate: bool = False
+    """See ``CancelFlowArgs.escalate``."""
 
 
 class CancelMemberAcknowledged(Outcome, tag="Acknowledged"):

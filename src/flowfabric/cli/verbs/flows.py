@@ -208,6 +208,7 @@ async def _cancel(arguments: Namespace) -> int:
         reason=arguments.reason,
         cancellation_policy=FlowCancellationPolicy(arguments.cancel_policy),
         wait=True,
+        escalate=True,
     )
     result = await execute(arguments, command)
     print_result(

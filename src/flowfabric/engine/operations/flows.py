@@ -88,7 +88,10 @@ async def cancel_flow(engine: Context, args: CancelFlowArgs, envelope: Envelope)
         FlowNotFound: the flow does not exist.
     """
     header = CancelFlowHeaderArgs(
-        flow_id=args.flow_id, reason=args.reason, cancellation_policy=args.cancellation_policy
+        flow_id=args.flow_id,
+        reason=args.reason,
+        cancellation_policy=args.cancellation_policy,
+        escalate=args.escalate,
     )
     result = await decide_one(engine, header, envelope)
     policy, members = str(args.cancellation_policy), result.member_execution_ids

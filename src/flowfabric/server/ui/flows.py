@@ -139,9 +139,10 @@ async def cancel(request: PageRequest) -> Dialog:
     """Cancel a flow and its members."""
     snapshot = await request.read(DescribeFlowArgs(flow_id=request.path_id("flow_id")))
     policy = FlowCancellationPolicy.CANCEL_ALL
-    command = CancelFlowArgs(flow_id=snapshot.flow_id, reason="", cancellation_policy=policy)
+    command = CancelFlowArgs(flow_id=snapshot.flow_id, reason="", cancellation_policy=policy, escalate=True)
     act = request.act(command, FlashMessage(f"{snapshot.flow_kind} is cancelled."))
-    if snapshot.cancelled_at:
+    has_open_members = sum(snapshot.outcomes.values()) < snapshot.node_count
+    if snapshot.cancelled_at and (snapshot.cancellation_policy == policy or not has_open_members):
         text = f"{snapshot.flow_kind} is cancelled already. Go back to see the flow."
         return Dialog(title="Nothing to cancel", text=text, button="", act=act)
     text = "All unfinished members are cancelled. To run the flow again, you must resubmit it."

@@ -1002,6 +1002,19 @@ class FlowCancelScenarios(StoreSuite):
             member_execution_ids=ids,
         )
 
+    @pytest.mark.parametrize("first", ["flow_only", "cancel_pending"])
+    async def test_an_escalation_cancels_the_members_that_were_spared(self, bed: Bed, first: str) -> None:
+        flow = await graph(bed, "ab")
+        await bed.claim(flow.ids["a"])
+        with bed.nothing_delivered():
+            await bed.execute(flow.cancelling(first))
+        await bed.execute(flow.cancelling(escalate=True))
+        await bed.settle()
+        assert set((await flow.states()).values()) == {PublicState.CANCELLED}
+        assert (
+            await bed.unchanging(flow.cancelling(first, escalate=True))
+        ).cancellation_policy == "cancel_all"
+
     async def test_flow_only_leaves_the_members_alone(self, bed: Bed) -> None:
         flow = await graph(bed, "a")
         assert isinstance(await bed.execute(flow.cancelling("flow_only")), FlowCancelled)

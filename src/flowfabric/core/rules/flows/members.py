@@ -77,6 +77,12 @@ MEMBERS_SHOWN_MAX: Final = 1_000
 CANCELLING = frozenset({FlowCancellationPolicy.CANCEL_ALL, FlowCancellationPolicy.CANCEL_PENDING})
 """The flow cancellation policies that also cancel members."""
 
+_REACH: Final[dict[str | None, int]] = {
+    FlowCancellationPolicy.CANCEL_PENDING: 1,
+    FlowCancellationPolicy.CANCEL_ALL: 2,
+}
+"""The rank of each policy that cancels members. It selects all the members that a lower rank selects."""
+
 
 @rule(CreateFlowArgs, subject=flow_subject)
 def create_flow(work: Work, args: CreateFlowArgs) -> CreateFlowResult:
@@ -194,20 +200,26 @@ def cancel_flow_header(work: Work, args: CancelFlowHeaderArgs) -> CancelFlowHead
     flow = get_flow(work, args.flow_id)
     ids = tuple(member.execution_id for member in members_of(work, flow, limit=MEMBERS_SHOWN_MAX))
     state = flow_state(flow, progress_of(work, flow))
-    if flow.is_closed and state in (CANCELLED, COMPLETED, FAILED):
+    reaches_further = _REACH.get(args.cancellation_policy, 0) > _REACH.get(flow.cancellation_policy, 0)
+    is_escalation = args.escalate and state == CANCELLED and reaches_further
+    if flow.is_closed and state in (CANCELLED, COMPLETED, FAILED) and not is_escalation:
         return FlowAlreadyEnded(
             stored_cancellation_policy=flow.cancellation_policy,
             stored_cancel_reason=flow.cancel_reason,
             member_execution_ids=ids,
         )
     flow = work.edit(flow)
-    flow.cancelled_at = flow.last_mutation_at = work.now
-    flow.cancel_reason = args.reason
+    flow.last_mutation_at = work.now
+    if not is_escalation:
+        flow.cancelled_at, flow.cancel_reason = work.now, args.reason
     flow.cancellation_policy = args.cancellation_policy
     restart_retention(work, flow)
     if args.cancellation_policy in CANCELLING and flow.node_count:
         spill(work, flow, progress_of(work, flow))
-        work.add(Message(execution_id=flow.identity, about="cancelled", cause="cancelled", due_at=work.now))
+        message = Message(execution_id=flow.identity, about="cancelled", cause="cancelled", due_at=work.now)
+        if is_escalation:
+            work.read(Message, message.identity)
+        work.add(message)
     log_action(
         work,
         "flow_cancelled",

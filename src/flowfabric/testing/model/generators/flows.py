@@ -461,6 +461,7 @@ def cancel_flow_header(draw: Draw) -> CancelFlowHeaderArgs:
         flow_id=draw.flow(open_only=False).flow_id,
         reason="unwanted",
         cancellation_policy=draw.pick(tuple(FlowCancellationPolicy)),
+        escalate=draw.pick((False, True)),
     )
 
 
