@@ -112,6 +112,21 @@ def test_cancelling_reaches_the_members(shell: Shell) -> None:
     assert "enough" in shell.out("flow", "show", made["flow_id"])
 
 
+def test_cancelling_says_which_members_it_reached(shell: Shell) -> None:
+    made = submit(shell)
+    assert "none of its members" in shell.out(
+        "flow", "cancel", made["flow_id"], "--policy", "cancel_flow_only"
+    )
+    assert "with its 5 members" in shell.out("flow", "cancel", made["flow_id"])
+    assert {shell.state(member) for member in made["members"].values()} == {"cancelled"}
+
+
+def test_a_flow_that_has_ended_is_not_reported_as_cancelled(shell: Shell) -> None:
+    made = submit(shell, {"kind": "single", "members": {"only": {"kind": "mail"}}})
+    shell.out("cancel", made["members"]["only"])
+    assert "has already failed; nothing was cancelled" in shell.out("flow", "cancel", made["flow_id"])
+
+
 def test_a_key_finds_the_first_flow(shell: Shell) -> None:
     first, second = [submit(shell, FLOW, "--idempotency-key", "today") for _ in range(2)]
     assert (first["flow_id"], first["duplicate"]) == (second["flow_id"], False)

@@ -16,7 +16,7 @@ from flowfabric.cli.output import (
     table,
     table_lines,
 )
-from flowfabric.cli.session import execute, open_engine, read_with_time, run
+from flowfabric.cli.session import open_engine, read_with_time, run
 from flowfabric.cli.unknown_names import warn_of_submissions
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.executions import delete_flow
@@ -210,12 +210,19 @@ async def _cancel(arguments: Namespace) -> int:
         wait=True,
         escalate=True,
     )
-    result = await execute(arguments, command)
-    print_result(
-        arguments,
-        result,
-        f"cancelled {arguments.subject} with its {len(result.member_execution_ids)} members",
-    )
+    flow_id = arguments.subject
+    async with open_engine(arguments) as engine:
+        result = await engine.execute(command)
+        view = await FlowRun(lambda: engine, arguments.namespace, flow_id).view()
+    if view.cancelled_at is None:
+        line = f"{flow_id} has already {view.public_flow_state}; nothing was cancelled"
+    elif view.cancellation_policy == FlowCancellationPolicy.CANCEL_ALL:
+        line = f"cancelled {flow_id} with its {len(result.member_execution_ids)} members"
+    elif view.cancellation_policy == FlowCancellationPolicy.CANCEL_PENDING:
+        line = f"cancelled {flow_id} with the members that had not started"
+    else:
+        line = f"cancelled {flow_id}, but none of its members"
+    print_result(arguments, result, line)
     if isinstance(result, PartiallyCancelled):
         print_note(f"{len(result.failed_member_execution_ids)} members could not be cancelled yet")
         return REFUSED

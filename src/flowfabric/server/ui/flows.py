@@ -145,5 +145,10 @@ async def cancel(request: PageRequest) -> Dialog:
     if snapshot.cancelled_at and (snapshot.cancellation_policy == policy or not has_open_members):
         text = f"{snapshot.flow_kind} is cancelled already. Go back to see the flow."
         return Dialog(title="Nothing to cancel", text=text, button="", act=act)
+    if snapshot.sealed and snapshot.public_flow_state in ("completed", "failed"):
+        text = f"{snapshot.flow_kind} has already {snapshot.public_flow_state}."
+        return Dialog(
+            title="Nothing to cancel", text=text, button="", act=request.act(command, FlashMessage(text))
+        )
     text = "All unfinished members are cancelled. To run the flow again, you must resubmit it."
     return Dialog(title=f"Cancel {snapshot.flow_kind}?", text=text, button="Cancel the flow", act=act)
