@@ -15,6 +15,7 @@ from flowfabric.contracts.ids import (
     EdgeId,
     ExecutionId,
     FlowId,
+    LeaseFence,
     Name,
     Namespace,
     OptionalName,
@@ -812,10 +813,19 @@ class ParentResults(Value):
 class ReadParentResultsArgs(Command[ParentResults]):
     """Read the results of an execution's upstream executions.
 
-    A result is included only if its dependency edge is satisfied and has a ``data_passing_ref``.
+    A result is included only if the upstream has succeeded and its edge has a ``data_passing_ref``.
     """
 
     execution_id: ExecutionId
+
+
+class FixParentResultsArgs(Command[ParentResults]):
+    """Read the upstream results for a handler, and keep them for its later reads. Requires the lease."""
+
+    execution_id: ExecutionId
+    fence: LeaseFence
+    last_recorded_at: TimestampMs | None = None
+    """The time of the latest journal entry. If none followed the last read, a new attempt reads anew."""
 
 
 def _require_distinct(field: str, ids: list[str]) -> None:

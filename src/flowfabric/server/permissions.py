@@ -164,6 +164,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "delay_execution",
         "deregister_worker",
         "fail_execution",
+        "fix_parent_results",
         "heartbeat_worker",
         "hold_back_execution",
         "begin_rollback",

@@ -159,6 +159,15 @@ class ChildSuccess(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     completed_at: int | None
 
 
+class FixedInputs(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The upstream results that the handler of a flow member, or of its fork, has read."""
+
+    generations: tuple[int | None, ...]
+    """For each incoming edge in order, the generation of the upstream's result, or None if it passed none."""
+    attempt_count: int
+    read_at: int
+
+
 class ParentLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A child execution's link to the parent that submitted it."""
 
@@ -412,6 +421,8 @@ class Execution(Record, rename=SHORT_NAMES):
 
     None unless this execution is a fork of that flow member.
     """
+    fixed_inputs: FixedInputs | None = None
+    """None until the handler reads its upstream results. Discarded together with the journal."""
     restarted_at: int | None = None
     """The time at which the execution was first claimed after its latest replay."""
     cancellation_reason: str = ""

@@ -1,12 +1,13 @@
-"""The calls that only read from the store: the time, a flow's inputs and the resuming signals."""
+"""The calls that read from the store: the time, a flow's inputs and the resuming signals."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import Undecodable, decode_result
-from flowfabric.contracts.flows import ReadParentResultsArgs
+from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
+from flowfabric.core.roles import Role, role_of
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
@@ -22,11 +23,16 @@ async def now(runtime: Runtime) -> int:
 async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
     """Implement ``Task.inputs``."""
     async with runtime.journal.unjournalled("inputs") as call:
-        upstreams = (
-            await runtime.leased.execute(ReadParentResultsArgs(execution_id=runtime.execution_id))
-        ).results
-        # Store the upstream names for re-runs. If this execution was started by a quorum of its upstream
-        # executions, more of them may succeed later.
+        entries = runtime.journal.recorded.values()
+        times = (entry.recorded_at for entry in entries if role_of(entry) is not Role.ORDER)
+        fix = FixParentResultsArgs(
+            execution_id=runtime.execution_id,
+            fence=runtime.claim.fence,
+            last_recorded_at=max(times, default=None),
+        )
+        upstreams = (await runtime.leased.execute(fix)).results
+        # Store the upstream names for re-runs. An open flow may gain edges, and a journal of an earlier
+        # format also sees the members of a quorum that succeed later.
         names = call.remembered([upstream.name for upstream in upstreams])
     results: dict[str, Any] = {}
     for upstream in (candidate for candidate in upstreams if candidate.name in names):

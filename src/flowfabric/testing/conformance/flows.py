@@ -934,6 +934,44 @@ class ReplayScenarios(StoreSuite):
         assert await bed.state(flow.ids["g"]) is PublicState.CANCELLED
         assert await flow.flow_state() == "completed"
 
+    @pytest.mark.parametrize("is_inline", [False, True])
+    async def test_a_replayed_member_waits_for_an_upstream_that_runs_again(
+        self, bed: Bed, *, is_inline: bool
+    ) -> None:
+        flow = Graph(bed) if is_inline else await graph(bed, "ab")
+        await (bed.execute(flow.submission("ab")) if is_inline else flow.connect("ab"))
+        await flow.run("a")
+        await bed.execute(CancelExecutionArgs(execution_id=flow.ids["b"], reason="wrong input"))
+        with bed.nothing_delivered():
+            for name in "ab":
+                await bed.execute(ReplayExecutionArgs(execution_id=flow.ids[name]))
+        await bed.settle()
+        assert await bed.state(flow.ids["b"]) is WAITING_CHILDREN
+        await flow.run("a", "b")
+        assert await flow.flow_state() == "completed"
+
+    async def test_an_undecided_join_waits_for_an_upstream_that_runs_again(self, bed: Bed) -> None:
+        flow = await graph(bed, "abc")
+        await flow.connect("ac bc")
+        await flow.run("a")
+        await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["a"]))
+        await flow.run("b")
+        assert await bed.state(flow.ids["c"]) is WAITING_CHILDREN
+        await flow.run("a", "c")
+        assert await flow.flow_state() == "completed"
+
+    async def test_a_journal_of_an_earlier_format_keeps_the_result_that_satisfied_its_edge(
+        self, bed: Bed
+    ) -> None:
+        flow = await graph(bed, "ab")
+        await flow.connect("ab", passing=True)
+        await flow.run("a", result=b"first")
+        await bed.execute(replace(bed.claiming(flow.ids["b"]), journal_formats=frozenset({3})))
+        await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["a"]))
+        await flow.run("a", result=b"second")
+        [only] = (await bed.execute(ReadParentResultsArgs(execution_id=flow.ids["b"]))).results
+        assert only.result == b"first"
+
 
 class FlowCancelScenarios(StoreSuite):
     """Tests for cancelling a flow."""

@@ -4,6 +4,7 @@ Invariants:
 
 - An edge updates the counts of its join (``EdgeGroup``) once, when it leaves the ``pending`` state.
 - A join is decided once. Upstream members that end later are counted but do not change the decision.
+  Only a replay of the join's own member evaluates it again.
 - An edge that is staged but not yet applied is not resolved, because more edges of its join may follow.
 - The size of each commit is bounded. An outcome propagates through outbox messages, each of which handles a
   limited number of edges, and a skipped member queues its own message.
@@ -22,19 +23,16 @@ from flowfabric.contracts.flows import (
     EdgeDependencyPolicy,
     EdgeGroupState,
     OnSatisfied,
-    ParentResult,
-    ParentResults,
     QuorumOfEdges,
-    ReadParentResultsArgs,
     ResolveDependencyArgs,
 )
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
+from flowfabric.core.inline_graphs import spill
 from flowfabric.core.records import (
     Edge,
     EdgeGroup,
     Execution,
-    ExecutionResult,
-    Flow,
     FlowMember,
     FlowNode,
     FlowProgress,
@@ -43,7 +41,6 @@ from flowfabric.core.records import (
     flow_identity,
     key_for,
 )
-from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.flows.graph import (
     DROPPED,
@@ -52,8 +49,8 @@ from flowfabric.core.rules.flows.graph import (
     flow_of,
     get_record,
     get_records,
+    progress_of,
 )
-from flowfabric.core.rules.originals import find_original
 from flowfabric.core.rules.rollback.compensations import roll_back_first
 from flowfabric.core.rules.shared.transitions import (
     CHANGED,
@@ -236,12 +233,14 @@ def follow_upstream(work: Work, upstream: Execution, links: tuple[Link, ...]) ->
     work.load(*[key for link in links for key in _downstream_keys(flow, link)])
     has_ended, downstreams = is_terminal(upstream), []
     for stored_edge in edges_at(work, upstream.flow_id, links):
-        edge = stored_edge
-        if edge.state == IMPOSSIBLE and not _ended_unsuccessfully(upstream):
+        edge, was_satisfied = stored_edge, stored_edge.state == SATISFIED
+        if _is_outdated(edge, upstream):
             group = get_record(work, EdgeGroup, edge.downstream_execution_id)
             # The upstream member was replayed. Reopen its edge only if the join is still undecided.
             if group.state is EdgeGroupState.PENDING:
                 edge = _reopen_edge(work, edge, work.edit(group))
+                if was_satisfied:
+                    evaluate_join(work, edge.downstream_execution_id)
         if not has_ended or edge.state != PENDING:
             continue
         if edge.applied_at is None and work.now < edge.created_at + STAGED_GRACE_MS:
@@ -368,51 +367,13 @@ def edge_subject(command: ResolveDependencyArgs | ApplyDependencyToChildArgs) ->
     return key_for(Edge, f"{flow_identity(command.flow_id)}/{command.edge_id}")
 
 
-@rule(ReadParentResultsArgs, query=True)
-def read_parent_results(work: Work, args: ReadParentResultsArgs) -> ParentResults:
-    """Return the results of the upstream members whose satisfied edges pass data to this execution.
-
-    Each result comes from the generation that satisfied the edge, so replaying an upstream member does not
-    change the inputs of a running downstream member.
-
-    Raises:
-        ExecutionNotFound: the execution does not exist.
-    """
-    execution = work.execution(args.execution_id)
-    if execution.flow_id is None and execution.inputs_of is not None:
-        member = find_original(work, execution, execution.inputs_of)
-        if member is None:
-            raise errors.ExecutionNotFound(execution_id=execution.inputs_of)
-        execution = member
-    if execution.flow_id is not None:
-        work.load(key_for(Flow, flow_identity(execution.flow_id)), *counting_keys(execution))
-    flow = flow_of(work, execution)
-    edges = [] if flow is None else edges_of(work, flow, execution.execution_id, outgoing=False)
-    edges = [edge for edge in edges if edge.state == SATISFIED and edge.data_passing_ref]
-    identities = [f"{edge.upstream_execution_id}/{edge.upstream_generation}" for edge in edges]
-    results = work.read_all(ExecutionResult, identities)
-    return ParentResults(
-        results=tuple(
-            ParentResult(
-                edge_id=edge.edge_id,
-                upstream_execution_id=edge.upstream_execution_id,
-                name=edge.data_passing_ref or "",
-                result=None if result is None else result.data,
-                encoding=None if result is None else result.encoding,
-            )
-            for edge, result in zip(edges, results, strict=True)
-        )
-    )
-
-
 # Replays
 
 
 def reopen_join(work: Work, child: Execution) -> None:
     """Re-evaluate the join of a finished member that is about to be replayed.
 
-    If the join was impossible, its failed upstreams are checked again: the join waits for an upstream that is
-    running again, and counts an upstream that has since succeeded.
+    The join waits for an upstream that is running again, and counts an upstream that has since succeeded.
 
     Raises:
         FlowAlreadyTerminal: the flow was cancelled.
@@ -423,17 +384,25 @@ def reopen_join(work: Work, child: Execution) -> None:
         return
     if flow.cancelled_at is not None:
         raise errors.FlowAlreadyTerminal(flow_id=child.flow_id)
+    edges = edges_of(work, flow, child.execution_id, outgoing=False)
+    upstreams = work.read_all(Execution, [edge.upstream_execution_id for edge in edges])
+    # A journal of an earlier format reads its inputs from the satisfied edges, so those must not change.
+    kept = SATISFIED if child.version and child.journal_format < FORMAT_4 else None
+    outdated = [
+        (edge, upstream)
+        for edge, upstream in zip(edges, upstreams, strict=True)
+        if upstream is not None and edge.state != kept and _is_outdated(edge, upstream)
+    ]
+    if outdated:
+        spill(work, flow, progress_of(work, flow))
     # Inline graphs have no stored join records, but their joins are never impossible either.
     group = work.read(EdgeGroup, child.execution_id)
-    if group is None or group.state is not EdgeGroupState.IMPOSSIBLE:
+    if group is None or not (outdated or group.state is EdgeGroupState.IMPOSSIBLE):
         return
+    was_satisfied = group.state is EdgeGroupState.SATISFIED
     group = work.edit(group)
-    impossible_edges = _incoming(work, group, IMPOSSIBLE)
-    upstreams = work.read_all(Execution, [edge.upstream_execution_id for edge in impossible_edges])
-    for edge, upstream in zip(impossible_edges, upstreams, strict=True):
-        if upstream is None or _ended_unsuccessfully(upstream):
-            continue
-        reopened = _reopen_edge(work, edge, group)
+    for edge, upstream in outdated:
+        reopened = _reopen_edge(work, get_record(work, Edge, edge.identity), group)
         if is_terminal(upstream):
             settle_edge(work, reopened, upstream)
     group.state, group.decided_at = verdict_of(group), None
@@ -451,8 +420,16 @@ def reopen_join(work: Work, child: Execution) -> None:
         )
     if group.state is EdgeGroupState.SATISFIED:
         group.decided_at = work.now
-        _release_upstreams(work, group)
+        if not was_satisfied:
+            _release_upstreams(work, group)
     child.unresolved_dependencies = open_dependencies(group)
+
+
+def _is_outdated(edge: Edge, upstream: Execution) -> bool:
+    """Return whether a replay of the upstream member has withdrawn the outcome that resolved the edge."""
+    if edge.state == SATISFIED:
+        return not is_terminal(upstream)
+    return edge.state == IMPOSSIBLE and not _ended_unsuccessfully(upstream)
 
 
 def _ended_unsuccessfully(upstream: Execution) -> bool:
@@ -460,8 +437,10 @@ def _ended_unsuccessfully(upstream: Execution) -> bool:
 
 
 def _reopen_edge(work: Work, edge: Edge, group: EdgeGroup) -> Edge:
-    """Reset an impossible edge to pending, and subtract it from its join's counts."""
-    if edge.upstream_outcome == TerminalOutcome.SKIPPED:
+    """Reset a resolved edge to pending, and subtract it from its join's counts."""
+    if edge.state == SATISFIED:
+        group.satisfied -= 1
+    elif edge.upstream_outcome == TerminalOutcome.SKIPPED:
         group.skipped -= 1
     else:
         group.failed -= 1

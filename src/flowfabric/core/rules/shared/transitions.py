@@ -606,5 +606,6 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
             execution.set_version(0)
         execution.published_waitpoint_ids = ()
         execution.notes_version = 0
+        execution.fixed_inputs = None
     make_runnable(work, execution)
     queue_status_message(work, execution, "reopened")

@@ -22,6 +22,7 @@ from flowfabric.contracts.flows import (
     EdgeDependencyPolicy,
     EdgeDirection,
     EvaluateFlowEligibilityArgs,
+    FixParentResultsArgs,
     FlowCancellationPolicy,
     GetFlowTagArgs,
     GroupPolicy,
@@ -431,6 +432,17 @@ def promote_finished_execution(draw: Draw) -> PromoteBlockedToEligibleArgs:
 def evaluate_flow_eligibility(draw: Draw) -> EvaluateFlowEligibilityArgs:
     """Check whether the dependencies of an execution, in any state, allow it to run."""
     return EvaluateFlowEligibilityArgs(execution_id=draw.execution().execution_id)
+
+
+@generator(FixParentResultsArgs)
+def fix_parent_results(draw: Draw) -> FixParentResultsArgs:
+    """Read and keep the upstream results of a running execution."""
+    fenced = draw.fenced(draw.running())
+    return FixParentResultsArgs(
+        execution_id=fenced["execution_id"],
+        fence=fenced["fence"],
+        last_recorded_at=draw.pick((None, draw.now)),
+    )
 
 
 @generator(ReadParentResultsArgs)
