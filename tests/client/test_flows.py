@@ -92,6 +92,30 @@ class TestRunning:
             assert await run.member(three).result() == 3
             assert await run.state() == "completed"
 
+    @pytest.mark.parametrize("in_handler", [False, True])
+    async def test_a_member_keeps_the_values_that_it_was_added_with(
+        self, app: FlowFabric, in_handler: bool
+    ) -> None:
+        @app.handler
+        async def export(task: Task, regions: list[str]) -> list[str]:
+            return [*regions, task.tags["team.region"]]
+
+        async def submit() -> dict[str, Any]:
+            flow, regions, tags = app.flow("exports"), [""], {}
+            for region in ("eu", "us"):
+                regions[0] = tags["team.region"] = region
+                flow.add(export, regions, name=region, tags=tags)
+                flow.add(export.bind(regions), name=f"bound {region}", tags=tags)
+            return await (await app.submit_flow(flow)).result(timeout=60)
+
+        @app.handler
+        async def submitter(task: Task) -> dict[str, Any]:
+            return await submit()
+
+        async with working(app):
+            results = await ((await app.submit(submitter)).result(timeout=60) if in_handler else submit())
+        assert results == {name: [name[-2:]] * 2 for name in ("eu", "us", "bound eu", "bound us")}
+
     async def test_inputs_come_under_the_names_of_the_members(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
         left, right = flow.add("number", 1, name="left"), flow.add("number", 2, name="right")
@@ -167,6 +191,21 @@ class TestRunning:
         assert "Of its 6 members, 'part 0' failed: " in words
         assert words.endswith("'part 2' failed: flowfabric.Fatal: no such luck; and 2 more")
 
+    @pytest.mark.parametrize("ending", ["failed", "cancelled"])
+    async def test_a_failed_flow_names_the_cause_before_tolerated_failures(
+        self, handled: FlowFabric, ending: str
+    ) -> None:
+        flow = handled.flow("order")
+        mirrors = [flow.add("broken") for _ in range(3)]
+        fetched = any_of(*mirrors, flow.add("number", 1), cancel_remaining=False)
+        flow.add("total", after=flow.add("broken", name="charge", after=fetched))
+        run = await handled.submit_flow(flow)
+        if ending == "cancelled":
+            await run.member("charge").cancel()
+        async with working(handled):
+            with pytest.raises(FlowRunFailed, match=f"members, 'charge' {ending}: .*; and 1 more"):
+                await run.result(timeout=60)
+
     async def test_a_result_that_takes_too_long_is_not_waited_for(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
         flow.add("number", 1)
@@ -191,6 +230,8 @@ class TestHolding:
         await run.cancel(policy="cancel_flow_only")
         assert await run.state() == "cancelled"
         assert await run.member(one).state() is PublicState.DELAYED
+        await run.cancel(wait=True)
+        assert await run.member(one).state() is PublicState.CANCELLED
 
     async def test_an_unknown_policy_is_refused_and_changes_nothing(self, handled: FlowFabric) -> None:
         flow = handled.flow("sums")
@@ -249,8 +290,18 @@ class TestHolding:
         found = handled.flow_run((await handled.submit_flow(flow)).flow_id)
         with pytest.raises(LookupError, match="use members"):
             found.member("number")
-        with pytest.raises(LookupError, match="submitted elsewhere"):
-            await found.result()
+
+    async def test_a_flow_that_was_submitted_elsewhere_has_its_result(self, handled: FlowFabric) -> None:
+        @handled.handler
+        async def collect(task: Task, flow_id: str) -> dict[str, Any]:
+            return await handled.flow_run(flow_id).result()
+
+        flow = handled.flow("sums")
+        flow.add("total", after=[flow.add("number", 1), flow.add("number", 2)], name="sum")
+        flow_id = (await handled.submit_flow(flow)).flow_id
+        async with working(handled):
+            assert await (await handled.submit(collect, flow_id)).result(timeout=60) == {"sum": 3}
+            assert await handled.flow_run(flow_id).result(timeout=60) == {"sum": 3}
 
     async def test_a_flow_that_is_not_there_is_not_found(self, handled: FlowFabric) -> None:
         gone = handled.flow_run("00000000-0000-4000-8000-000000000000")

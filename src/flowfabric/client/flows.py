@@ -12,13 +12,14 @@ A member can only depend on members that were added before it, so a flow built h
 from __future__ import annotations
 
 import asyncio
+import copy
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Container, Iterable
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Mapping, MappingView
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, TypeAlias, TypeVar, Unpack, cast, overload
 
 import msgspec
 
@@ -29,11 +30,10 @@ from flowfabric.client.run_calls import (
     Sender,
     handler_calls,
     journalled,
-    send,
     timeout_ms_of,
 )
 from flowfabric.client.runs import ENDED as RUN_ENDED
-from flowfabric.client.runs import SAFETY_POLL_MS, Run
+from flowfabric.client.runs import SAFETY_POLL_MS, Run, result_of
 from flowfabric.client.submissions import Submissions, SubmitOptions, require_options
 from flowfabric.client.timeouts import result_timeout
 from flowfabric.contracts.flows import (
@@ -45,6 +45,7 @@ from flowfabric.contracts.flows import (
     EdgeDependencyPolicy,
     FlowCancellationPolicy,
     FlowExists,
+    FlowGraph,
     FlowMemberInfo,
     FlowSnapshot,
     FlowSubmitted,
@@ -54,6 +55,7 @@ from flowfabric.contracts.flows import (
     NewEdge,
     OnSatisfied,
     QuorumOfEdges,
+    ReadFlowGraphArgs,
     SubmitFlowArgs,
     SubmitFlowResult,
 )
@@ -61,11 +63,12 @@ from flowfabric.contracts.ids import IdempotencyKey, Name, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.flow_failures import failed_members
 from flowfabric.core.topics import flow_topic
 from flowfabric.engine.ids import deterministic_execution_id, new_execution_id, new_flow_id, new_uuid4
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
-from flowfabric.handlers import require_handler, unbound
+from flowfabric.handlers import BoundCall, require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, require_one_input
@@ -178,8 +181,34 @@ class _MemberSpec(msgspec.Struct, frozen=True):
 
     member: Member[Any]
     value: Any
+    """A copy of the input, taken when the member was added."""
+    given: Any
+    """The caller's own object. Journals identify a flow's submission by these."""
     join: Join
     options: SubmitOptions
+
+
+def _snapshot(value: Any) -> Any:
+    """Return a copy of an input or an option that later changes to the original do not reach."""
+    if isinstance(value, BoundCall):
+        call = copy.copy(value)
+        call.arguments = _snapshot(value.arguments)
+        return call
+    if isinstance(value, Iterator):
+        return iter([_snapshot(item) for item in value])
+    with suppress(TypeError, RecursionError, copy.Error):
+        return copy.deepcopy(value)
+    if isinstance(value, memoryview):
+        return value.tobytes()
+    with suppress(RecursionError):
+        if isinstance(value, Mapping):
+            return {key: _snapshot(item) for key, item in value.items()}
+        if isinstance(value, (list, MappingView)):
+            return [_snapshot(item) for item in cast("Iterable[Any]", value)]
+        if type(value) is tuple:
+            return tuple(map(_snapshot, value))
+    # Python cannot copy this object. The submission refuses it, unless its type has its own encoding.
+    return value
 
 
 class Flow:
@@ -266,7 +295,7 @@ class Flow:
 
         Args:
             handler: a registered handler, a bound call, or the name of a kind that a worker handles.
-            input: the handler's input: any JSON-serialisable value, or bytes.
+            input: the handler's input: any JSON-serialisable value, or bytes. It is copied at once.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
             after: the members that must succeed first. ``task.inputs()`` returns their results.
             name: the member's name in this flow. Defaults to its kind, with a number appended if another
@@ -294,9 +323,13 @@ class Flow:
         for upstream in join.upstreams:
             if self.members.get(upstream.name) is not upstream:
                 raise ValueError(f"{upstream!r} is not a member of this flow")
+        copied = _snapshot(value)
+        for option in ("tags", "policy", "budgets", "limits"):
+            if option in options:
+                options[option] = _snapshot(options[option])
         member: Member[Any] = Member(self, self._name(handler, name), handler)
         self.members[member.name] = member
-        self._parts.append(_MemberSpec(member, value, join, options))
+        self._parts.append(_MemberSpec(member, copied, value, join, options))
         return member
 
     def _name(self, handler: Handler[..., Any] | str, requested: str | None) -> str:
@@ -333,7 +366,7 @@ class Flow:
                 await sender.execute(command)
             return FlowSubmitted(flow_id=own_id, execution_ids=())
 
-        sender, inputs = Sender(engine, submissions.namespace), tuple(part.value for part in self._parts)
+        sender, inputs = Sender(engine, submissions.namespace), tuple(part.given for part in self._parts)
         outcome = await calls.call(sender, ("submit_flow", self.kind), create, SubmitFlowResult, inputs)
         ids = {name: _member_id(outcome.flow_id, name) for name in self.members}
         return self.run(engine, submissions, outcome, ids)
@@ -539,6 +572,12 @@ class FlowRun:
             raise FlowNotFound(flow_id=self.flow_id)
         return page
 
+    async def _read_graph(self, sender: Sender) -> FlowGraph:
+        graph = await sender.execute(ReadFlowGraphArgs(flow_id=self.flow_id))
+        if graph is None:
+            raise FlowNotFound(flow_id=self.flow_id)
+        return graph
+
     async def _members_in(self, sender: Sender, states: Container[PublicState]) -> list[FlowMemberInfo]:
         pages = [await self._read_members(sender, None)]
         while pages[-1].next_cursor is not None:
@@ -609,7 +648,8 @@ class FlowRun:
         """Wait for the flow to end, and return the results of its final members, keyed by name.
 
         A member is final if no other member depends on it. A member that was cancelled because its join no
-        longer needed it is omitted.
+        longer needed it is omitted. A handle from ``ff.flow_run`` returns plain JSON values, and uses the
+        execution id for a member that has no name of its own.
 
         Args:
             timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not
@@ -618,14 +658,7 @@ class FlowRun:
         Raises:
             TimeoutError: the timeout expired before the flow ended.
             FlowRunFailed, FlowRunCancelled: the flow ended without completing.
-            LookupError: this handle does not know the members' names, because it did not come from
-                ``submit_flow``.
         """
-        if self._members is None:
-            raise LookupError(
-                f"flow {self.flow_id} was submitted elsewhere, so this handle does not know its members' "
-                "names; iterate over members() instead"
-            )
 
         async def look(sender: Sender) -> Ended | Open:
             status = await self._look(sender)
@@ -639,6 +672,8 @@ class FlowRun:
             awaited = Awaited(f"the flow {self.flow_id}", look, dict[str, RunView], self._wait_here)
             name = "flow.result", self.flow_id
             views = await calls.wait(self._sender, name, awaited, timeout_ms_of(timeout))
+        if self._members is None:
+            return {name: result_of(view, Any) for name, view in views.items()}
         return {name: self.member(name).result_of(views[name]) for name in self._last if name in views}
 
     async def _outcome(self, sender: Sender, view: FlowSnapshot) -> Ended:
@@ -652,29 +687,41 @@ class FlowRun:
         if view.public_flow_state == "failed":
             failed = FlowRunFailed(await self._failures(sender, view), flow_id=self.flow_id, **view.outcomes)
             return Ended(None, None, failed)
-        reads = [ReadRunArgs(execution_id=self.member(name).execution_id) for name in self._last]
+        final = await self._final_members(sender)
+        reads = [ReadRunArgs(execution_id=execution_id) for execution_id in final.values()]
         with reading_values():
-            views = dict(zip(self._last, await asyncio.gather(*map(sender.execute, reads)), strict=True))
+            views = dict(zip(final, await asyncio.gather(*map(sender.execute, reads)), strict=True))
         completed = {
             name: member for name, member in views.items() if member.public_state is PublicState.COMPLETED
         }
         return Ended(completed, max((member.completed_at or 0 for member in views.values()), default=None))
 
-    async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
-        """Describe why a flow failed by listing its failed members.
+    async def _final_members(self, sender: Sender) -> dict[str, str]:
+        """Return the execution ids of the members on which no other member depends, keyed by name."""
+        if self._members is not None:
+            return {name: self._members[name].execution_id for name in self._last}
+        graph = await self._read_graph(sender)
+        upstreams = {edge.upstream for edge in graph.edges}
+        final = [member for member in graph.members if member.execution_id not in upstreams]
+        # Stored names are optional, and long ones are truncated, so they need not be unique.
+        uses = Counter(member.name for member in final)
+        return {
+            member.name
+            if member.name and uses[member.name] == 1
+            else member.execution_id: member.execution_id
+            for member in final
+        }
 
-        If no member failed, list the cancelled or skipped members instead.
-        """
+    async def _failures(self, sender: Sender, view: FlowSnapshot) -> str:
+        """Describe why a flow failed by listing the first of its ``failed_members``."""
         names = {run.execution_id: name for name, run in (self._members or {}).items()}
-        states = [state for state in (PublicState.FAILED, PublicState.EXPIRED) if view.outcomes.get(state)]
-        states = states or [PublicState.CANCELLED if view.outcomes.get("cancelled") else PublicState.SKIPPED]
-        count = sum(view.outcomes.get(state, 0) for state in states)
+        failed = failed_members(await self._read_graph(sender))
         reasons = [
-            f"{names.get(member.execution_id, member.execution_kind)!r} "
+            f"{names.get(member.execution_id, member.name or member.execution_kind)!r} "
             f"{member.public_state}: {member.failure_reason}"
-            for member in (await self._members_in(sender, states))[: min(count, FAILURES_SHOWN)]
+            for member in failed[:FAILURES_SHOWN]
         ]
-        rest = f"; and {count - len(reasons)} more" if count > len(reasons) else ""
+        rest = f"; and {len(failed) - len(reasons)} more" if len(failed) > len(reasons) else ""
         return f"Flow {self.flow_id} failed. Of its {view.node_count} members, {'; '.join(reasons)}{rest}"
 
     async def cancel(
@@ -684,7 +731,9 @@ class FlowRun:
         policy: FlowCancellationPolicy | str = FlowCancellationPolicy.CANCEL_ALL,
         wait: bool = False,
     ) -> CancelFlowResult:
-        """Cancel the flow. A flow that has already ended is not changed.
+        """Cancel the flow. A flow that has completed or failed is not changed.
+
+        Cancelling again with a policy that selects more members cancels those too.
 
         Args:
             reason: the reason to record with the cancellation.
@@ -701,5 +750,23 @@ class FlowRun:
         except ValueError as error:
             known = ", ".join(FlowCancellationPolicy)
             raise InvalidInput(field="policy", value=repr(policy), rule=f"one of {known}") from error
-        cancel = CancelFlowArgs(flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait)
-        return await send(self._sender, ("flow.cancel", self.flow_id), cancel)
+        cancel = CancelFlowArgs(
+            flow_id=self.flow_id, reason=reason, cancellation_policy=chosen, wait=wait, escalate=True
+        )
+        return await journalled(
+            self._sender,
+            ("flow.cancel", self.flow_id),
+            lambda sender: sender.execute(cancel),
+            CancelFlowResult,
+            (_Cancellation(self.flow_id, reason, chosen, wait),),
+        )
+
+
+class _Cancellation(msgspec.Struct, frozen=True):
+    """The fields by which journals identify a call of ``FlowRun.cancel``. They must never change."""
+
+    flow_id: str
+    reason: str
+    cancellation_policy: FlowCancellationPolicy
+    wait: bool
+    now: None = None

@@ -15,6 +15,7 @@ from flowfabric.contracts.ids import (
     EdgeId,
     ExecutionId,
     FlowId,
+    LeaseFence,
     Name,
     Namespace,
     OptionalName,
@@ -223,6 +224,8 @@ class CancelFlowArgs(Command[CancelFlowResult]):
     cancellation_policy: FlowCancellationPolicy
     wait: bool = False
     now: TimestampMs | None = None
+    escalate: bool = False
+    """Whether a policy that selects more members replaces that of an earlier cancellation."""
 
 
 class FlowCancelStarted(Outcome, tag="Cancelled"):
@@ -252,6 +255,8 @@ class CancelFlowHeaderArgs(Command[CancelFlowHeader]):
     reason: Text
     cancellation_policy: FlowCancellationPolicy
     now: TimestampMs | None = None
+    escalate: bool = False
+    """See ``CancelFlowArgs.escalate``."""
 
 
 class CancelMemberAcknowledged(Outcome, tag="Acknowledged"):
@@ -719,7 +724,7 @@ class FlowReplayed(Value):
 
 
 class ReplayFlowArgs(Command[FlowReplayed]):
-    """Replay a flow's failed, expired and skipped members, upstreams first."""
+    """Replay a flow's failed, expired and skipped members, and the dropped ones that they need, in order."""
 
     flow_id: FlowId
     keep_journal: bool = False
@@ -808,10 +813,19 @@ class ParentResults(Value):
 class ReadParentResultsArgs(Command[ParentResults]):
     """Read the results of an execution's upstream executions.
 
-    A result is included only if its dependency edge is satisfied and has a ``data_passing_ref``.
+    A result is included only if the upstream has succeeded and its edge has a ``data_passing_ref``.
     """
 
     execution_id: ExecutionId
+
+
+class FixParentResultsArgs(Command[ParentResults]):
+    """Read the upstream results for a handler, and keep them for its later reads. Requires the lease."""
+
+    execution_id: ExecutionId
+    fence: LeaseFence
+    last_recorded_at: TimestampMs | None = None
+    """The time of the latest journal entry. If none followed the last read, a new attempt reads anew."""
 
 
 def _require_distinct(field: str, ids: list[str]) -> None:

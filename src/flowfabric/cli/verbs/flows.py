@@ -16,7 +16,7 @@ from flowfabric.cli.output import (
     table,
     table_lines,
 )
-from flowfabric.cli.session import execute, open_engine, read_with_time, run
+from flowfabric.cli.session import open_engine, read_with_time, run
 from flowfabric.cli.unknown_names import warn_of_submissions
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.executions import delete_flow
@@ -36,8 +36,10 @@ from flowfabric.contracts.flows import (
     ListFlowsArgs,
     PartiallyCancelled,
     QuorumOfEdges,
+    ReadFlowGraphArgs,
 )
 from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
+from flowfabric.core.flow_failures import failed_members
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import FlowNotFound
 
@@ -107,9 +109,10 @@ async def _show(arguments: Namespace) -> int:
             upstreams[member_id] = [
                 edge.upstream_execution_id for edge in (await engine.execute(incoming)).edges
             ]
-    failed = [member for member in page.members if member.public_state in ("failed", "expired")][
-        :FAILURES_SHOWN
-    ]
+        has_failures = view.outcomes.keys() & {"failed", "expired"}
+        graph = await engine.execute(ReadFlowGraphArgs(flow_id=flow_id)) if has_failures else None
+    failures = [] if graph is None else failed_members(graph)
+    failed = [member for member in failures if member.public_state in ("failed", "expired")][:FAILURES_SHOWN]
     fields = [
         ("flow", view.flow_id),
         ("kind", view.flow_kind),
@@ -205,13 +208,21 @@ async def _cancel(arguments: Namespace) -> int:
         reason=arguments.reason,
         cancellation_policy=FlowCancellationPolicy(arguments.cancel_policy),
         wait=True,
+        escalate=True,
     )
-    result = await execute(arguments, command)
-    print_result(
-        arguments,
-        result,
-        f"cancelled {arguments.subject} with its {len(result.member_execution_ids)} members",
-    )
+    flow_id = arguments.subject
+    async with open_engine(arguments) as engine:
+        result = await engine.execute(command)
+        view = await FlowRun(lambda: engine, arguments.namespace, flow_id).view()
+    if view.cancelled_at is None:
+        line = f"{flow_id} has already {view.public_flow_state}; nothing was cancelled"
+    elif view.cancellation_policy == FlowCancellationPolicy.CANCEL_ALL:
+        line = f"cancelled {flow_id} with its {len(result.member_execution_ids)} members"
+    elif view.cancellation_policy == FlowCancellationPolicy.CANCEL_PENDING:
+        line = f"cancelled {flow_id} with the members that had not started"
+    else:
+        line = f"cancelled {flow_id}, but none of its members"
+    print_result(arguments, result, line)
     if isinstance(result, PartiallyCancelled):
         print_note(f"{len(result.failed_member_execution_ids)} members could not be cancelled yet")
         return REFUSED

@@ -832,6 +832,23 @@ class JoinScenarios(StoreSuite):
         )
         assert isinstance(await bed.refused(claimed), errors.InvalidDependency)
 
+    async def test_a_dropped_member_releases_the_upstreams_that_only_it_needed(self, bed: Bed) -> None:
+        flow = await graph(bed, "abcdefg")
+        await flow.connect("ab bc cf ef dc dg", {"f": AnyOfEdges()})
+        await flow.run("e")
+        await bed.settle()
+        states = await flow.states()
+        assert [name for name in states if states[name] is PublicState.CANCELLED] == ["a", "b", "c"]
+        await flow.run("d", "f", "g")
+        assert await flow.flow_state() == "completed"
+
+    async def test_a_dropped_member_lets_its_upstreams_run_if_its_join_says_so(self, bed: Bed) -> None:
+        flow = await graph(bed, "abcd")
+        await flow.connect("ab bd cd", {"b": AnyOfEdges(on_satisfied=LET_RUN), "d": AnyOfEdges()})
+        await flow.run("c")
+        await bed.settle()
+        assert [await bed.state(flow.ids[name]) for name in "ab"] == [WAITING, PublicState.CANCELLED]
+
     async def test_results_are_handed_down(self, bed: Bed) -> None:
         flow = await graph(bed, "abc")
         await flow.connect("ac", passing=True, seal=False)
@@ -892,6 +909,68 @@ class ReplayScenarios(StoreSuite):
         await bed.execute(flow.cancelling())
         replay = ReplayExecutionArgs(execution_id=flow.ids["a"])
         assert isinstance(await bed.refused(replay), errors.FlowAlreadyTerminal)
+
+    async def test_a_join_that_a_replay_decides_drops_the_other_upstreams(self, bed: Bed) -> None:
+        flow = await graph(bed, "abc")
+        await flow.connect("ac bc", {"c": AnyOfEdges()})
+        await flow.fail("a", "b")
+        for name in "ab":
+            await bed.execute(ReplayExecutionArgs(execution_id=flow.ids[name]))
+        await flow.run("a")
+        await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["c"]))
+        await flow.run("c")
+        assert await bed.state(flow.ids["b"]) is PublicState.CANCELLED
+        assert await flow.flow_state() == "completed"
+
+    async def test_replaying_a_flow_replays_the_dropped_members_that_it_needs(self, bed: Bed) -> None:
+        flow = await graph(bed, "abcdefgh")
+        await flow.connect("ae be de cd fh gh", {"e": QuorumOfEdges(k=3), "h": AnyOfEdges()})
+        await flow.run("f")
+        await flow.fail("a", "h")
+        await bed.settle()
+        replayed = await bed.execute(ReplayFlowArgs(flow_id=flow.flow_id))
+        assert (replayed.replayed, replayed.refused) == (6, 0)
+        await flow.run(*"abcdeh")
+        assert await bed.state(flow.ids["g"]) is PublicState.CANCELLED
+        assert await flow.flow_state() == "completed"
+
+    @pytest.mark.parametrize("is_inline", [False, True])
+    async def test_a_replayed_member_waits_for_an_upstream_that_runs_again(
+        self, bed: Bed, *, is_inline: bool
+    ) -> None:
+        flow = Graph(bed) if is_inline else await graph(bed, "ab")
+        await (bed.execute(flow.submission("ab")) if is_inline else flow.connect("ab"))
+        await flow.run("a")
+        await bed.execute(CancelExecutionArgs(execution_id=flow.ids["b"], reason="wrong input"))
+        with bed.nothing_delivered():
+            for name in "ab":
+                await bed.execute(ReplayExecutionArgs(execution_id=flow.ids[name]))
+        await bed.settle()
+        assert await bed.state(flow.ids["b"]) is WAITING_CHILDREN
+        await flow.run("a", "b")
+        assert await flow.flow_state() == "completed"
+
+    async def test_an_undecided_join_waits_for_an_upstream_that_runs_again(self, bed: Bed) -> None:
+        flow = await graph(bed, "abc")
+        await flow.connect("ac bc")
+        await flow.run("a")
+        await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["a"]))
+        await flow.run("b")
+        assert await bed.state(flow.ids["c"]) is WAITING_CHILDREN
+        await flow.run("a", "c")
+        assert await flow.flow_state() == "completed"
+
+    async def test_a_journal_of_an_earlier_format_keeps_the_result_that_satisfied_its_edge(
+        self, bed: Bed
+    ) -> None:
+        flow = await graph(bed, "ab")
+        await flow.connect("ab", passing=True)
+        await flow.run("a", result=b"first")
+        await bed.execute(replace(bed.claiming(flow.ids["b"]), journal_formats=frozenset({3})))
+        await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["a"]))
+        await flow.run("a", result=b"second")
+        [only] = (await bed.execute(ReadParentResultsArgs(execution_id=flow.ids["b"]))).results
+        assert only.result == b"first"
 
 
 class FlowCancelScenarios(StoreSuite):
@@ -960,6 +1039,19 @@ class FlowCancelScenarios(StoreSuite):
             stored_cancel_reason="unwanted",
             member_execution_ids=ids,
         )
+
+    @pytest.mark.parametrize("first", ["flow_only", "cancel_pending"])
+    async def test_an_escalation_cancels_the_members_that_were_spared(self, bed: Bed, first: str) -> None:
+        flow = await graph(bed, "ab")
+        await bed.claim(flow.ids["a"])
+        with bed.nothing_delivered():
+            await bed.execute(flow.cancelling(first))
+        await bed.execute(flow.cancelling(escalate=True))
+        await bed.settle()
+        assert set((await flow.states()).values()) == {PublicState.CANCELLED}
+        assert (
+            await bed.unchanging(flow.cancelling(first, escalate=True))
+        ).cancellation_policy == "cancel_all"
 
     async def test_flow_only_leaves_the_members_alone(self, bed: Bed) -> None:
         flow = await graph(bed, "a")

@@ -22,6 +22,7 @@ from flowfabric.contracts.flows import (
     EdgeDependencyPolicy,
     EdgeDirection,
     EvaluateFlowEligibilityArgs,
+    FixParentResultsArgs,
     FlowCancellationPolicy,
     GetFlowTagArgs,
     GroupPolicy,
@@ -433,6 +434,17 @@ def evaluate_flow_eligibility(draw: Draw) -> EvaluateFlowEligibilityArgs:
     return EvaluateFlowEligibilityArgs(execution_id=draw.execution().execution_id)
 
 
+@generator(FixParentResultsArgs)
+def fix_parent_results(draw: Draw) -> FixParentResultsArgs:
+    """Read and keep the upstream results of a running execution."""
+    fenced = draw.fenced(draw.running())
+    return FixParentResultsArgs(
+        execution_id=fenced["execution_id"],
+        fence=fenced["fence"],
+        last_recorded_at=draw.pick((None, draw.now)),
+    )
+
+
 @generator(ReadParentResultsArgs)
 def read_parent_results(draw: Draw) -> ReadParentResultsArgs:
     """Read the upstream results of a flow member that has dependencies."""
@@ -461,6 +473,7 @@ def cancel_flow_header(draw: Draw) -> CancelFlowHeaderArgs:
         flow_id=draw.flow(open_only=False).flow_id,
         reason="unwanted",
         cancellation_policy=draw.pick(tuple(FlowCancellationPolicy)),
+        escalate=draw.pick((False, True)),
     )
 
 
