@@ -5,12 +5,20 @@ One context cannot serve both: a thread that has entered it would make the task 
 
 from __future__ import annotations
 
+import decimal
 from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Final, TypeAlias
 
 Changes: TypeAlias = dict[ContextVar[Any], Any]
 
 _UNSET: Final = object()
+
+
+def isolated_context() -> Context:
+    """Return a copy of the current context that does not share the mutable context of ``decimal``."""
+    context = copy_context()
+    context.run(decimal.setcontext, decimal.getcontext().copy())
+    return context
 
 
 class ContextMirror:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
-from flowfabric.reruns.contexts import Changes, ContextMirror
+from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
 from flowfabric.util.django_support import call_and_close, close_broken_connections, close_connections
 
 if TYPE_CHECKING:
@@ -278,7 +278,7 @@ class HandlerThread:
                 self.is_busy = False
 
         self.is_busy = True
-        job, finished = _job(contextvars.copy_context(), call)
+        job, finished = _job(isolated_context(), call)
         self._jobs.put(job)
         return finished
 
@@ -296,7 +296,7 @@ def _start_thread(
     if shared is not None and not (shared.is_busy or shared.is_closed):
         finished, thread = shared.start(function, *args), shared.thread
     else:
-        job, finished = _job(contextvars.copy_context(), call_and_close, function, *args)
+        job, finished = _job(isolated_context(), call_and_close, function, *args)
         thread = threading.Thread(target=job, name=name, daemon=True)
         thread.start()
     if branch is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import decimal
 import inspect
 import logging
 import zlib
@@ -108,6 +109,8 @@ class Invocation:
     async def run(self) -> Outcome:
         """Decode the input, open the dependencies, call the handler, and return the run's outcome."""
         handler, leased, worker = self.handler, self.leased, self._worker
+        # An asyncio task inherits the worker's mutable decimal context, which all runs would then share.
+        decimal.setcontext(decimal.getcontext().copy())
         claim = leased.lease.claim
         wanted = worker.store_logs if handler.store_logs is None else handler.store_logs
         stores_logs = not leased.hides_values if wanted is None else wanted
