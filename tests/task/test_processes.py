@@ -21,7 +21,7 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines
 from tests.cli.conftest import until as wait_until
 from tests.simulations import on
-from tests.worker import computing
+from tests.worker import computing, rounding
 from tests.worker.stage import until
 
 pytestmark = pytest.mark.slow
@@ -207,3 +207,14 @@ async def test_a_process_is_replaced_after_its_runs_and_exits_normally(tmp_path)
         first, *second, third = await (await ff.submit(work)).result()
     assert (len(set(second)), len({first, *second, third})) == (1, 3)
     assert (tmp_path / "exited").exists()
+
+
+@pytest.mark.subprocess
+async def test_each_call_sees_the_context_that_imports_have_set_and_not_that_of_earlier_calls(ff, sim):
+    @ff.handler
+    async def work(task: Task):
+        return [
+            await task.with_options(process=True).step("read", rounding.read_and_change) for _ in range(2)
+        ]
+
+    assert await (await ff.submit(work)).result() == ["EUR 12"] * 2

@@ -20,7 +20,6 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
-from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
@@ -31,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.observability.process_logs import LogContext, SentRecord
+from flowfabric.reruns.contexts import isolated_context
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
 from flowfabric.task.process_setup import process_preparations
@@ -240,7 +240,15 @@ def _serve(pipe: Connection, preparations: list[Callable[[], None]]) -> None:
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
-            copy_context().run(_answer, pipe, request, preparations)
+            call_context = pipe.recv_bytes()
+            with suppress(OSError):
+                # On Linux, this write resets the process's peak memory counter.
+                Path("/proc/self/clear_refs").write_bytes(b"5")
+            began_s = _cpu_s()
+            # The context variables that imports set must outlast the call, unlike those that the call sets.
+            loaded = _load(request, preparations)
+            isolated_context().run(_answer, pipe, loaded, call_context, began_s)
+            del loaded  # Its arguments may be large.
 
 
 def _end_with_worker() -> None:
@@ -253,13 +261,22 @@ def _end_with_worker() -> None:
     os._exit(1)
 
 
-def _answer(pipe: Connection, request: bytes, preparations: list[Callable[[], None]]) -> None:
+def _load(request: bytes, preparations: list[Callable[[], None]]) -> partial[Any] | BaseException:
+    """Prepare the process, and import a call's function. Return the error if either fails."""
+    try:
+        for prepare in preparations:
+            prepare()
+        function: partial[Any] = ForkingPickler.loads(request)
+    except BaseException as error:  # noqa: BLE001 - the worker re-raises the error
+        return error
+    return function
+
+
+def _answer(
+    pipe: Connection, function: partial[Any] | BaseException, call_context: bytes, began_s: float
+) -> None:
     """Serve one call: report that it is starting, then send its log records and its outcome."""
-    call_context = pipe.recv_bytes()
-    with suppress(OSError):
-        # On Linux, this write resets the process's peak memory counter.
-        Path("/proc/self/clear_refs").write_bytes(b"5")
-    began_s, sending, is_answered = _cpu_s(), threading.RLock(), False
+    sending, is_answered = threading.RLock(), False
 
     def send_record(record: SentRecord) -> None:
         # The lock is needed because any thread may log, even a thread that outlives the call.
@@ -270,10 +287,8 @@ def _answer(pipe: Connection, request: bytes, preparations: list[Callable[[], No
     with ExitStack() as stack:
         try:
             try:
-                for prepare in preparations:
-                    prepare()
-                # Load the function first, because its module may configure logging and tracing.
-                function = ForkingPickler.loads(request)
+                if isinstance(function, BaseException):
+                    raise function
                 logs, in_trace, carried = ForkingPickler.loads(call_context)
                 stack.enter_context(in_trace())
                 for sent in carried:
