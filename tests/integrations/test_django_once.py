@@ -3,6 +3,7 @@
 import contextlib
 import sqlite3
 import sys
+import unittest
 from datetime import date
 
 import psycopg
@@ -11,6 +12,7 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core.management import call_command
 from django.db import IntegrityError, connection, connections, transaction
+from django.test import TestCase
 from psycopg import IsolationLevel
 
 from flowfabric import RunFailed, SyncTask, Task, sync
@@ -117,6 +119,40 @@ def test_a_step_inside_an_atomic_block_is_refused(ff):
     with simulate(ff), pytest.raises(RunFailed, match="out of the atomic block"):
         ff.submit(checkout).result()
     assert counts() == (0, 0)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_plain_step_inside_an_atomic_block_is_refused_before_it_runs(ff, is_nested):
+    calls = []
+
+    @ff.handler
+    def checkout(task: SyncTask):
+        block = transaction.atomic(lambda: task.step("pay", calls.append, 1))
+        return task.step("outer", block) if is_nested else block()
+
+    with simulate(ff), pytest.raises(RunFailed, match="out of the atomic block"):
+        ff.submit(checkout).result()
+    assert calls == []
+
+
+def test_a_step_may_share_the_transaction_of_a_test_case_and_open_its_own_block(ff):
+    shared = connections["default"]
+
+    @ff.handler
+    def checkout(task: SyncTask):
+        connections["default"] = shared
+        return task.step("pay", transaction.atomic(pay))[0]
+
+    class Checkout(TestCase):
+        def test_it(self):
+            with simulate(ff):
+                assert (ff.submit(checkout).result(), counts()) == (1, (1, 0))
+
+    shared.inc_thread_sharing()
+    result = unittest.TestResult()
+    unittest.TestSuite([Checkout("test_it")]).run(result)
+    shared.dec_thread_sharing()
+    assert (result.testsRun, result.errors, result.failures, counts()) == (1, [], [], (0, 0))
 
 
 def run(ff, function, using="default", retries=0):

@@ -15,11 +15,17 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from flowfabric.errors import InvalidInput
 from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
-from flowfabric.util.django_support import call_and_close, close_broken_connections, close_connections
+from flowfabric.util.django_support import (
+    call_and_close,
+    close_broken_connections,
+    close_connections,
+    database_in_atomic_block,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -147,6 +153,9 @@ class CallingThread:
 
         The function is awaited to its end even if the caller is cancelled, since a thread cannot be
         cancelled.
+
+        Raises:
+            InvalidInput: the thread is inside Django's ``atomic``. The function has not run.
         """
         branch = current_branch()
         assert branch is not None
@@ -155,6 +164,13 @@ class CallingThread:
         def call() -> Any:
             tokens = active_branch.set(branch), current_call.set(None)
             try:
+                if (alias := database_in_atomic_block()) is not None:
+                    raise InvalidInput(
+                        f"A step cannot run inside an open transaction of the database {alias!r}, which "
+                        "could roll back after the step is recorded. Move the step out of the atomic block, "
+                        "and use atomic or once(...) inside the step.",
+                        field="step",
+                    )
                 close_broken_connections()
                 return function()
             finally:

@@ -99,6 +99,19 @@ def close_broken_connections() -> None:
             _close(connection)
 
 
+def database_in_atomic_block() -> str | None:
+    """Return the alias of a database on which this thread has an open ``atomic`` block, if there is one.
+
+    The blocks in which Django's ``TestCase`` wraps a test do not count.
+    """
+    if not is_django_ready() or (database := sys.modules.get("django.db")) is None:
+        return None
+    for connection in database.connections.all(initialized_only=True):
+        if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
+            return str(connection.alias)
+    return None
+
+
 def refresh_shared_connections(run: _Run) -> None:
     """Prepare the connections of a thread that serves many runs, such as the thread of ``sync_to_async``.
 
