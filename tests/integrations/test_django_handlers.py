@@ -12,6 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
+from django.utils import timezone, translation
 
 from flowfabric import Depends, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.errors import ExecutionNotFound, InvalidInput
@@ -266,3 +267,65 @@ def test_a_handler_of_another_app_is_refused_although_its_name_is_known(backend)
     other = sync.FlowFabric("memory://").handler(lambda prices: 0, name="total")
     with pytest.raises(ImproperlyConfigured, match="does not belong"):
         submit(other, [1], backend=backend.alias)
+
+
+def locale(*_) -> str:
+    return f"{translation.get_language()} {timezone.get_current_timezone_name()}"
+
+
+async def async_locale() -> str:
+    return locale()
+
+
+def in_german():
+    with translation.override("de"), timezone.override("Europe/Berlin"):
+        yield
+
+
+async def async_in_german():
+    with translation.override("de"), timezone.override("Europe/Berlin"):
+        yield
+
+
+def locales_of_steps(task: SyncTask) -> list[str]:
+    return [
+        task.step("plain", locale),
+        task.step("async", async_locale),
+        task.with_options(timeout=30).step("limited", locale),
+        *task.gather(lambda: task.with_options(timeout=30).step("branch", locale)),
+        *task.map(locale, [1]),
+    ]
+
+
+def test_steps_and_branches_have_the_language_and_time_zone_of_their_caller():
+    ff = sync.FlowFabric("memory://")
+
+    @ff.handler
+    def in_thread(task: SyncTask) -> list[str]:
+        with translation.override("de"), timezone.override("Europe/Berlin"):
+            return locales_of_steps(task)
+
+    @ff.handler
+    async def in_loop(task: Task) -> str:
+        with translation.override(None), timezone.override("Europe/Berlin"):
+            return await task.with_options(timeout=30).step("limited", locale)
+
+    with simulate(ff):
+        assert ff.submit(in_thread).result() == ["de Europe/Berlin"] * 5
+        assert ff.submit(in_loop).result() == "None Europe/Berlin"
+        assert ff.submit(ff.handler(locales_of_steps)).result() == [locale()] * 5
+
+
+@pytest.mark.parametrize("provider", [in_german, async_in_german])
+def test_steps_and_compensations_have_the_language_and_time_zone_that_a_dependency_activates(provider):
+    ff, seen = sync.FlowFabric("memory://"), []
+
+    @ff.handler
+    def remind(task: SyncTask, _: None = Depends(provider)) -> None:
+        task.on_rollback("undo", lambda: seen.append(locale()))
+        seen.extend(locales_of_steps(task))
+        raise LookupError
+
+    with simulate(ff):
+        ff.submit(remind).wait()
+    assert seen == ["de Europe/Berlin"] * 11

@@ -21,6 +21,9 @@ from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, activ
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
 from flowfabric.util.django_support import (
+    Locale,
+    activate_locale,
+    active_locale,
     call_and_close,
     close_broken_connections,
     close_connections,
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _Outcome = tuple[Any, BaseException | None]
+_SharedOutcome = tuple[_Outcome, Changes, Locale | None]
 
 _handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.ContextVar(
     "flowfabric_thread", default=None
@@ -142,7 +146,7 @@ class CallingThread:
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
         """Run an async call in the event loop as part of this thread's branch, and return its result."""
-        self._run.loop.call_soon_threadsafe(self._start, make)
+        self._run.loop.call_soon_threadsafe(self._start, make, active_locale())
         while not isinstance(item := self._inbox.get(), asyncio.Task):
             item()
         result: R = item.result()
@@ -189,7 +193,7 @@ class CallingThread:
             run.waiting[self._ident] += 1
             run.threads.discard(branch)
 
-    def _start(self, make: Callable[[CallingThread], Awaitable[Any]]) -> None:
+    def _start(self, make: Callable[[CallingThread], Awaitable[Any]], locale: Locale | None) -> None:
         branch, run, gate = self._branch, self._run, self._branch.gate
         assert gate is not None
         active_branch.set(branch)
@@ -202,6 +206,7 @@ class CallingThread:
                 gate.code.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
 
         async def carry_out() -> Any:
+            activate_locale(locale)
             return await make(self)
 
         def hand_back(task: asyncio.Task[Any]) -> None:
@@ -268,20 +273,22 @@ class HandlerThread:
         finished, _ = _start_thread(self._in_shared_context(function), name=self._name)
         return self._take_over(await asyncio.shield(finished))
 
-    def _in_shared_context(self, function: Callable[[], Any]) -> Callable[[], tuple[_Outcome, Changes]]:
+    def _in_shared_context(self, function: Callable[[], Any]) -> Callable[[], _SharedOutcome]:
         """Wrap a function so that it sees the task's changes to the context, and returns its own."""
-        changes = self._in_task.take_changes()
+        changes, locale = self._in_task.take_changes(), active_locale()
 
-        def call() -> tuple[_Outcome, Changes]:
+        def call() -> _SharedOutcome:
             self._in_thread.apply(changes)
-            return _outcome(None, function), self._in_thread.take_changes()
+            activate_locale(locale)
+            return _outcome(None, function), self._in_thread.take_changes(), active_locale()
 
         return partial(self._context.run, call)
 
     def _take_over(self, wrapped: _Outcome) -> Any:
         """Apply the changes that a function has made to the context, and return the function's result."""
-        outcome, changes = _result(wrapped)
+        outcome, changes, locale = _result(wrapped)
         self._in_task.apply(changes)
+        activate_locale(locale)
         return _result(outcome)
 
     def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Outcome]:
@@ -309,6 +316,8 @@ def _start_thread(
 ) -> tuple[asyncio.Future[_Outcome], int]:
     """Call a function in a thread, and return a future for the outcome and the thread's id."""
     branch, shared = current_branch(), _handler_thread.get()
+    if (locale := active_locale()) is not None:
+        function = partial(_in_locale, locale, function)
     if shared is not None and not (shared.is_busy or shared.is_closed):
         finished, thread = shared.start(function, *args), shared.thread
     else:
@@ -320,6 +329,11 @@ def _start_thread(
         finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
     assert thread.ident is not None
     return finished, thread.ident
+
+
+def _in_locale(locale: Locale, function: Callable[..., R], *args: Any) -> R:
+    activate_locale(locale)
+    return function(*args)
 
 
 def _job(

@@ -107,7 +107,8 @@ class ProcessPool:
             "a function that runs in a process must be defined at the top of a module, "
             "and its arguments must be picklable",
         )
-        call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace, carried)))
+        locale = django_support.active_locale()
+        call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace, carried, locale)))
         async with self._room:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
@@ -289,7 +290,8 @@ def _answer(
             try:
                 if isinstance(function, BaseException):
                     raise function
-                logs, in_trace, carried = ForkingPickler.loads(call_context)
+                logs, in_trace, carried, locale = ForkingPickler.loads(call_context)
+                django_support.activate_locale(locale)
                 stack.enter_context(in_trace())
                 for sent in carried:
                     sent.set()

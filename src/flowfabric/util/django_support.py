@@ -1,4 +1,4 @@
-"""Setting Django up, and closing its database connections, for projects that use it.
+"""Preparing threads and processes for Django: its setup, its active locale and its database connections.
 
 Django keeps a connection for each thread, and checks it only around a web request. The code that starts
 threads and processes for handlers calls these functions instead. They do nothing in other projects, and never
@@ -19,6 +19,7 @@ from weakref import WeakSet
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import tzinfo
 
 R = TypeVar("R")
 
@@ -36,6 +37,13 @@ class LiveSettings(NamedTuple):
 
     database_names: dict[str, Any]
     email_backend: str
+
+
+class Locale(NamedTuple):
+    """Django's active language and time zone, which a copied context does not carry to another thread."""
+
+    language: str | None
+    time_zone: tzinfo | None
 
 
 def is_django_ready() -> bool:
@@ -76,6 +84,34 @@ def load_django_project() -> None:
     set_up_django()
     if is_django_ready():
         import_module("django.utils.module_loading").autodiscover_modules("tasks")
+
+
+def active_locale() -> Locale | None:
+    """Return the calling code's locale, or None if this process has not set Django up."""
+    if not is_django_ready():
+        return None
+    language = import_module("django.utils.translation").get_language()
+    # `get_current_timezone` would load the default time zone, which a project need not have.
+    active_zone = import_module("django.utils.timezone")._active  # noqa: SLF001
+    return Locale(language, getattr(active_zone, "value", None))
+
+
+def activate_locale(locale: Locale | None) -> None:
+    """Activate the locale of another thread or process in the current context."""
+    if locale is None or (own := active_locale()) is None:
+        return
+    if locale.language != own.language:
+        translation = import_module("django.utils.translation")
+        if locale.language is None:
+            translation.deactivate_all()
+        else:
+            translation.activate(locale.language)
+    if locale.time_zone is not own.time_zone:
+        timezone = import_module("django.utils.timezone")
+        if locale.time_zone is None:
+            timezone.deactivate()
+        else:
+            timezone.activate(locale.time_zone)
 
 
 def call_and_close(function: Callable[..., R], *args: Any) -> R:
