@@ -218,3 +218,20 @@ async def test_each_call_sees_the_context_that_imports_have_set_and_not_that_of_
         ]
 
     assert await (await ff.submit(work)).result() == ["EUR 12"] * 2
+
+
+@pytest.mark.subprocess
+async def test_each_filter_of_the_workers_logger_applies_once_to_a_record_of_a_process(
+    ff, sim, caplog, monkeypatch
+):
+    def hide(record):
+        record.args = tuple("[hidden]" for _ in record.args)
+        return "secret" not in record.msg
+
+    @ff.handler
+    async def work(task: Task):
+        await task.with_options(process=True).step("log", computing.log_cards)
+
+    monkeypatch.setattr(computing.payments_log, "filters", [*computing.payments_log.filters, hide])
+    await (await ff.submit(work)).result()
+    assert caplog.messages == ["payment: card [hidden]"]

@@ -75,3 +75,17 @@ def current_span():
 
 def touch_at_exit(path):
     atexit.register(path.touch)
+
+
+def mark_as_payment(record):
+    record.msg = f"payment: {record.msg}"
+    return True
+
+
+payments_log = logging.getLogger("computing.payments")
+payments_log.addFilter(mark_as_payment)
+
+
+def log_cards():
+    payments_log.warning("card %s", "4111")
+    payments_log.warning("secret")

@@ -2,7 +2,8 @@
 
 A pool process has only the logging configuration that its imports set up. Its log records are therefore sent
 to the worker and written by the worker's log handlers. If a logger also has handlers in the pool process, the
-worker skips that logger's handlers, so that no record is written twice.
+worker skips that logger's handlers, so that no record is written twice. Likewise, it applies only those of
+the logger's filters that the pool process lacks.
 """
 
 from __future__ import annotations
@@ -28,14 +29,27 @@ class SentRecord:
     Attributes:
         attributes: the record's attributes, as built-in types.
         handled_by: the loggers whose handlers have already processed the record in the pool process.
+        filtered_by: the names of the logger's filters in the pool process.
     """
 
     attributes: dict[str, Any]
     handled_by: frozenset[str]
+    filtered_by: tuple[str, ...]
 
-    def write(self) -> logging.LogRecord:
-        """Pass the record to the worker's log handlers, and return it."""
+    def write(self) -> logging.LogRecord | None:
+        """Pass the record to the worker's filters and log handlers. Return it, unless a filter drops it."""
         record = logging.makeLogRecord(self.attributes)
+        applied, remaining = list(self.filtered_by), logging.Filterer()
+        for one in logging.getLogger(record.name).filters:
+            if (name := _filter_name(one)) in applied:
+                applied.remove(name)
+            else:
+                remaining.addFilter(one)
+        passed: object = remaining.filter(record)
+        if not passed:
+            return None
+        if isinstance(passed, logging.LogRecord):  # Since Python 3.12, a filter may replace the record.
+            record = passed
         loggers = list(_loggers_of(record))
         handlers = [
             target for logger in loggers if logger.name not in self.handled_by for target in logger.handlers
@@ -102,14 +116,26 @@ class _Sender(logging.Handler):
                 # Format the record in order to set its `message` and `exc_text` attributes.
                 self.format(record)
                 attributes = {name: _to_builtins(value) for name, value in vars(record).items()}
-                attributes |= {"msg": record.message, "args": None, "exc_info": None}
-                self._send(SentRecord(attributes, handled_by))
+                attributes["exc_info"] = None
+                # The worker's filters may change the message, or its arguments if they arrive unchanged.
+                del attributes["message"]
+                args = record.args if type(record.args) is tuple else (record.args,)
+                if any(type(part) not in _SCALARS for part in (record.msg, *args)):
+                    attributes |= {"msg": record.message, "args": ()}
+                filtered_by = tuple(map(_filter_name, logging.getLogger(record.name).filters))
+                self._send(SentRecord(attributes, handled_by, filtered_by))
             elif not handled_by and logging.lastResort and record.levelno >= logging.lastResort.level:
                 # This process was forked from a pool process, so it must not write to that process's pipe to
                 # the worker.
                 logging.lastResort.handle(record)
         except Exception:  # noqa: BLE001 - like any log handler, report the error instead of raising it
             self.handleError(record)
+
+
+def _filter_name(log_filter: Any) -> str:
+    named = log_filter if hasattr(log_filter, "__qualname__") else type(log_filter)
+    # A pool process imports the main module under another name.
+    return f"{named.__module__}.{named.__qualname__}".replace("__mp_main__", "__main__")
 
 
 def _to_builtins(value: Any) -> Any:

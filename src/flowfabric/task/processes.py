@@ -168,7 +168,8 @@ class _Process:
             self._receive(math.inf)
             deadline = time.monotonic() + timeout_s
             while isinstance(message := self._receive(deadline), SentRecord):
-                on_log(message.write())
+                if (record := message.write()) is not None:
+                    on_log(record)
                 if time.monotonic() >= deadline:
                     # Check the deadline here too, because `_receive` never times out while the process keeps
                     # sending log records.
