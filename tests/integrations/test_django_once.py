@@ -3,6 +3,7 @@
 import contextlib
 import sqlite3
 import sys
+import threading
 import unittest
 from datetime import date
 
@@ -267,3 +268,24 @@ def test_the_step_table_causes_no_serialization_failure(ff, add_database):
         rival.isolation_level = IsolationLevel.SERIALIZABLE
         run(ff, act_as_rival, "other")
     assert counts() == (0, 2)
+
+
+@pytest.mark.realtime
+def test_a_try_that_has_timed_out_does_not_commit(ff):
+    go_on, ended = threading.Event(), threading.Event()
+
+    @ff.handler
+    def checkout(task: SyncTask):
+        def pay_late():
+            try:
+                once(task, lambda: [pay(), go_on.wait(30)])()
+            finally:
+                ended.set()
+
+        with pytest.raises(TimeoutError):
+            task.with_options(timeout=0.05).step("pay", pay_late)
+        go_on.set()
+        return ended.wait(30)
+
+    with simulate(ff):
+        assert (ff.submit(checkout).result(), counts()) == (True, (0, 0))

@@ -1,6 +1,7 @@
 """Database steps that commit exactly once, with SQLAlchemy."""
 
 import asyncio
+import threading
 from contextlib import suppress
 
 import pytest
@@ -265,3 +266,32 @@ async def test_a_stored_result_that_no_longer_fits_holds_the_execution_back(ff, 
     await sim.advance(10)
     found = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
     assert "the stored result of 'pay_as_text' does not fit" in found.sentence
+
+
+@only("sqlite")
+@pytest.mark.realtime
+@pytest.mark.slow
+async def test_a_function_that_outlasts_the_cancellation_of_its_run_does_not_commit(ff, database, caplog):
+    inside, go_on, ended = threading.Event(), threading.Event(), threading.Event()
+
+    def pay_slowly(session: Session) -> None:
+        pay(session)
+        inside.set()
+        go_on.wait(30)
+
+    @ff.handler
+    def checkout(task: SyncTask) -> None:
+        try:
+            task.step("pay", database.once(task, pay_slowly))
+        finally:
+            ended.set()
+
+    async with ff, ff.worker(lease_ttl_ms=1_000), asyncio.timeout(30):
+        run = await ff.submit(checkout)
+        await asyncio.to_thread(inside.wait, 30)
+        await run.cancel()
+        while "is stopped: cancelled" not in caplog.text:
+            await asyncio.sleep(0.01)
+        go_on.set()
+        await asyncio.to_thread(ended.wait, 30)
+    assert database.counts() == (0, 0)

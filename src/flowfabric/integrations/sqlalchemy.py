@@ -213,6 +213,7 @@ class _StepTransaction:
         data = self._step.encode(value)
         if not self._store_result(data):
             raise ends_transaction()
+        self._step.require_awaited()
         self._is_committing = True
         # No public attribute says whether every bind has committed. The state changes again when the
         # transaction closes, which a listener that raises in `after_commit` prevents.

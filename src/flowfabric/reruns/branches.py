@@ -101,11 +101,12 @@ class Try(CancelScope):
         index: the number of the step's failed tries that were recorded before this try.
         names: the journal names that this try has used.
         in_transaction: whether a function of ``once`` is running in this try.
+        is_cleanup: whether that function began after the attempt had ended, as in a ``finally`` block.
         has_committed: whether a function of ``once`` has succeeded in this try.
         has_ended: whether the step's function has returned, failed or been abandoned.
     """
 
-    in_transaction = has_committed = has_ended = False
+    in_transaction = is_cleanup = has_committed = has_ended = False
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:
         super().__init__()

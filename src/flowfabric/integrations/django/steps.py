@@ -80,6 +80,7 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
                     data = step.encode(function(*args, **kwargs))
                     if connection.needs_rollback or not _store_result(connection, key, now, data):
                         raise ends_transaction()  # noqa: TRY301 - it must leave the atomic block
+                    step.require_awaited()
             except Exception as error:
                 if is_committed:
                     step.log_failed_callback(error)

@@ -16,8 +16,10 @@ from flowfabric.codec import Undecodable
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.branches import Try
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.base import TaskBase, runtime_of
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.leases.lease import Stop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -26,6 +28,7 @@ F = TypeVar("F", bound="Callable[..., Any]")
 
 TABLE: Final = "flowfabric_step"
 _ACTIVE_TRANSACTION: Final = "25001"
+_ATTEMPT_IS_OVER: Final = (Stop.ATTEMPT_TIMEOUT, Stop.EXECUTION_DEADLINE, Stop.CANCELLED)
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -60,7 +63,7 @@ class DatabaseStep:
             InvalidInput: the code is not in a step, the step has used its key already, or the block has sent
                 a statement that must come before the transaction's first query.
         """
-        tries = [scope for scope in self._runtime.journal.branch().cancel_scopes if isinstance(scope, Try)]
+        tries = self._tries()
         if not tries:
             raise InvalidInput(
                 'A function of once(...) must run as a step: task.step("name", once(...), arguments).',
@@ -73,6 +76,7 @@ class DatabaseStep:
                 field="once",
             )
         current.in_transaction = True
+        current.is_cleanup = self._runtime.leased.lease.stop_reason in _ATTEMPT_IS_OVER
         try:
             yield self._runtime.step_key
             current.has_committed = True
@@ -88,6 +92,19 @@ class DatabaseStep:
             ) from error
         finally:
             current.in_transaction = False
+
+    def require_awaited(self) -> None:
+        """Raise if the handler has given the try up, whose thread has run on. Call it just before the commit.
+
+        A worker that has only lost its lease may commit, because its successor reads the result.
+
+        Raises:
+            LeaseLostInterrupt: the try has timed out or was cancelled, or its attempt has ended meanwhile.
+        """
+        tries = self._tries()
+        is_cut_off = self._runtime.leased.lease.stop_reason in _ATTEMPT_IS_OVER and not tries[-1].is_cleanup
+        if is_cut_off or tries[-1].has_ended or any(one.is_stopped for one in tries):
+            raise LeaseLostInterrupt(f"{self._name!r} was rolled back, because its step had been given up")
 
     def log_failed_callback(self, error: Exception) -> None:
         """Log an error that a callback raised after the commit, which must not fail the step."""
@@ -118,6 +135,9 @@ class DatabaseStep:
             self._runtime.leased.hold_back(
                 f"the stored result of {self._name!r} does not fit its type: {error}"
             )
+
+    def _tries(self) -> list[Try]:
+        return [scope for scope in self._runtime.journal.branch().cancel_scopes if isinstance(scope, Try)]
 
 
 def sqlstate_of(error: Exception) -> str | None:
