@@ -17,6 +17,7 @@ from django.test import TestCase
 from psycopg import IsolationLevel
 
 from flowfabric import RunFailed, SyncTask, Task, sync
+from flowfabric.codec import Encrypt
 from flowfabric.integrations.django import once
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.django_project import configure
@@ -289,3 +290,15 @@ def test_a_try_that_has_timed_out_does_not_commit(ff):
 
     with simulate(ff):
         assert (ff.submit(checkout).result(), counts()) == (True, (0, 0))
+
+
+def test_the_result_of_an_app_that_encrypts_is_encrypted_in_the_table(ff):
+    encrypting = sync.FlowFabric("memory://", codec=Encrypt({"k": b"k" * 32}))
+
+    @encrypting.handler
+    def checkout(task: SyncTask) -> date:
+        return task.step("pay", closing(once(task, pay)))[1]
+
+    for paid, crash in enumerate(crash_at_each_step(encrypting, checkout), 1):
+        assert (crash.result, counts()) == (date(2027, 1, 1), (paid, paid)), crash.place
+    assert b"2027-01" not in execute("SELECT string_agg(result, '') FROM flowfabric_step")

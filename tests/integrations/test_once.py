@@ -9,11 +9,12 @@ from sqlalchemy import select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
-from flowfabric import Fatal, RunFailed, SyncTask, Task
+from flowfabric import Fatal, FlowFabric, RunFailed, SyncTask, Task
+from flowfabric.codec import Encrypt, Offload
 from flowfabric.contracts import ExplainExecutionArgs, RevokeLeaseArgs
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
-from flowfabric.testing import crash_at_each_step
+from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
 from tests.simulations import everywhere
 
@@ -294,4 +295,56 @@ async def test_a_function_that_outlasts_the_cancellation_of_its_run_does_not_com
             await asyncio.sleep(0.01)
         go_on.set()
         await asyncio.to_thread(ended.wait, 30)
+    assert database.counts() == (0, 0)
+
+
+class AsyncReverse:
+    name = "reverse"
+
+    async def encode(self, data):
+        await asyncio.sleep(0)
+        return data[::-1]
+
+    decode = encode
+
+
+@pytest.mark.parametrize(
+    ("database", "codec", "timeout"),
+    [
+        ("sqlite", Encrypt({"k": b"k" * 32}), None),
+        ("sqlite", AsyncReverse(), 30),
+        ("asyncpg", Encrypt({"k": b"k" * 32}), None),
+        ("asyncpg", AsyncReverse(), None),
+    ],
+    indirect=["database"],
+)
+async def test_the_table_has_results_after_all_codecs_but_offload(database, codec, timeout, tmp_path):
+    ff, addresses = FlowFabric("memory://", codec=[codec, Offload(tmp_path, above=0)]), ["ada@example.org"]
+
+    @ff.handler
+    async def checkout(task: Task) -> str:
+        def read(session: Session) -> str:
+            return addresses.pop()
+
+        return await task.with_options(timeout=timeout).step("read", database.once(task, read))
+
+    async for crash in crash_at_each_step(ff, checkout):
+        assert (crash.result, addresses) == ("ada@example.org", []), crash.place
+        addresses.append("ada@example.org")
+    with database.engine.connect() as connection:
+        stored = b"".join(connection.scalars(select(step_table.c.result)))
+    assert (codec.name.encode() in stored, b"offload" in stored, b"ada@" in stored) == (True, False, False)
+
+
+@only("sqlite")
+async def test_an_async_codec_is_refused_for_a_sync_function_in_the_event_loop(database):
+    ff = FlowFabric("memory://", codec=AsyncReverse())
+
+    @ff.handler
+    async def checkout(task: Task) -> None:
+        await task.step("pay", database.once(task, pay))
+
+    async with simulate(ff):
+        with pytest.raises(RunFailed, match="'reverse' is async"):
+            await (await ff.submit(checkout)).result()
     assert database.counts() == (0, 0)

@@ -26,6 +26,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.orm.session import SessionTransactionState
+from sqlalchemy.util import await_only
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput
@@ -130,7 +131,7 @@ def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> 
     Raises:
         TypeError: ``sessions`` is not a session factory, or is sync although the function is async.
     """
-    step = DatabaseStep(task, function)
+    step = DatabaseStep(task, function, await_only if isinstance(sessions, async_sessionmaker) else None)
     if not isinstance(sessions, (sessionmaker, async_sessionmaker)):
         raise TypeError(
             f"once takes a sessionmaker or an async_sessionmaker, not a {type(sessions).__name__}"
@@ -211,7 +212,7 @@ class _StepTransaction:
             raise ends_transaction()
         self._session.flush()
         data = self._step.encode(value)
-        if not self._store_result(data):
+        if not self._store_result(self._step.to_row(data)):
             raise ends_transaction()
         self._step.require_awaited()
         self._is_committing = True
@@ -284,7 +285,7 @@ class _StepTransaction:
             stored = select(step_table.c.result).where(step_table.c.step_key == self._key)
             if (row := self._connect().execute(stored, execution_options=self._own_options).first()) is None:
                 raise
-            self.result, self._is_taken = row.result, True
+            self.result, self._is_taken = self._step.from_row(row.result), True
             return False
         self._watch(connection)
         return True

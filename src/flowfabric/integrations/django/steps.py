@@ -78,7 +78,9 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
                         cursor.execute(_INSERT, [key, now])
                     is_inserted = True
                     data = step.encode(function(*args, **kwargs))
-                    if connection.needs_rollback or not _store_result(connection, key, now, data):
+                    if connection.needs_rollback or not _store_result(
+                        connection, key, now, step.to_row(data)
+                    ):
                         raise ends_transaction()  # noqa: TRY301 - it must leave the atomic block
                     step.require_awaited()
             except Exception as error:
@@ -91,7 +93,7 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
                     cursor.execute(_SELECT, [key])
                     if (row := cursor.fetchone()) is None:
                         raise
-                [data] = row
+                return step.decode(step.from_row(row[0]))
             return step.decode(data)
 
     return step.wrap(run)

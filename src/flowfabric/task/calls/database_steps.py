@@ -18,6 +18,7 @@ from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.branches import Try
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.base import TaskBase, runtime_of
+from flowfabric.task.calls.database_codecs import RowCodecs, Wait
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.leases.lease import Stop
 
@@ -36,11 +37,16 @@ log = logging.getLogger("flowfabric.worker")
 class DatabaseStep:
     """A function that runs as a database step of a task.
 
+    Args:
+        task: the handler's task.
+        function: the function.
+        wait: how the transaction's sync code can await a codec, if it can.
+
     Raises:
         TypeError: ``task`` is not a task, or ``function`` is not callable.
     """
 
-    def __init__(self, task: TaskBase, function: Callable[..., Any]) -> None:
+    def __init__(self, task: TaskBase, function: Callable[..., Any], wait: Wait | None = None) -> None:
         if not isinstance(task, TaskBase):
             raise TypeError(f"once takes the handler's task first, not a {type(task).__name__}")
         if not callable(function):
@@ -48,6 +54,8 @@ class DatabaseStep:
         self._runtime, self._function = runtime_of(task), function
         self._name: str = getattr(function, "__name__", "once")
         self._returns = return_type(function)
+        codecs = self._runtime.leased.engine.codecs
+        self._codecs = None if codecs is None else RowCodecs(codecs, self._runtime.run.loop, wait)
 
     def wrap(self, wrapper: F) -> F:
         """Give a wrapper the function's name and return type, by which a step decodes its result."""
@@ -117,6 +125,14 @@ class DatabaseStep:
         data = step_bytes(self._name, value, self._returns)
         value_from_bytes(data, self._returns)
         return data
+
+    def to_row(self, data: bytes) -> bytes:
+        """Apply the app's codecs to an encoded result."""
+        return data if self._codecs is None else self._codecs.to_row(data)
+
+    def from_row(self, data: bytes | None) -> bytes | None:
+        """Undo the app's codecs in a row's result."""
+        return data if self._codecs is None or data is None else self._codecs.from_row(bytes(data))
 
     def decode(self, data: bytes | None) -> Any:
         """Decode a stored result. If it no longer fits the function's type, hold the execution back.
