@@ -5,7 +5,7 @@ import threading
 from contextlib import suppress
 
 import pytest
-from sqlalchemy import select, text
+from sqlalchemy import Insert, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -347,4 +347,41 @@ async def test_an_async_codec_is_refused_for_a_sync_function_in_the_event_loop(d
     async with simulate(ff):
         with pytest.raises(RunFailed, match="'reverse' is async"):
             await (await ff.submit(checkout)).result()
+    assert database.counts() == (0, 0)
+
+
+@only("sqlite")
+@pytest.mark.parametrize("kind", ["routing", "no autobegin", "binds"])
+async def test_the_key_goes_to_the_database_that_the_session_writes_to(ff, database, kind):
+    replica = create_engine("sqlite://")
+
+    class Routing(Session):
+        def get_bind(self, mapper=None, *, clause=None, **_):
+            return database.engine if self._flushing or isinstance(clause, Insert) else replica
+
+    sessions = {
+        "routing": sessionmaker(class_=Routing),
+        "no autobegin": sessionmaker(database.engine, autobegin=False),
+        "binds": sessionmaker(binds={Payment: database.engine, step_table: database.engine}),
+    }[kind]
+
+    @ff.handler
+    async def checkout(task: Task) -> int:
+        return (await task.step("pay", once(task, sessions, pay))).number
+
+    paid = 0
+    async for crash in crash_at_each_step(ff, checkout):
+        paid += 1
+        assert (crash.result, database.counts()) == (paid, (paid, paid)), crash.place
+    assert paid > 1
+
+
+@only("sqlite")
+async def test_sessions_without_a_database_for_the_table_are_refused(ff, sim, database):
+    @ff.handler
+    async def checkout(task: Task) -> None:
+        await task.step("pay", once(task, sessionmaker(binds={Payment: database.engine}), pay))
+
+    with pytest.raises(RunFailed, match="add step_table to their binds"):
+        await (await ff.submit(checkout)).result()
     assert database.counts() == (0, 0)

@@ -22,7 +22,7 @@ from sqlalchemy import (
     select,
 )
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.orm.session import SessionTransactionState
@@ -176,7 +176,15 @@ class _StepTransaction:
         self.result: bytes | None = None
         self._step, self._key, self._session = step, key, session
         self._get_connection = session.connection
-        self._bind = session.get_bind(clause=step_table)
+        try:
+            # A session that routes by statement must choose the database that takes writes.
+            self._bind = session.get_bind(clause=step_table.insert())
+        except UnboundExecutionError as error:
+            raise InvalidInput(
+                "The sessions of once(...) have no database for step_table. Give them a bind, or add "
+                "step_table to their binds.",
+                field="sessions",
+            ) from error
         # A transaction that the caller has opened cannot be begun again.
         self._is_used = isinstance(self._bind, Connection) and self._bind.in_transaction()
         self._is_ended = self._is_committing = self._is_taken = False
@@ -264,7 +272,9 @@ class _StepTransaction:
                     ) from error
 
     def _connect(self, options: Any = None) -> Connection:
-        return self._get_connection(bind_arguments={"clause": step_table}, execution_options=options)
+        if not (self._session.autobegin or self._session.in_transaction()):
+            self._session.begin()
+        return self._get_connection(bind_arguments={"clause": step_table.insert()}, execution_options=options)
 
     def _insert_key(self, options: Any = None) -> bool:
         """Return whether the key was free. This waits for an open transaction that has inserted it."""
