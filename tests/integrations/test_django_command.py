@@ -7,6 +7,7 @@ import sys
 import time
 from contextlib import contextmanager
 
+import django
 import pytest
 
 from flowfabric import sync
@@ -281,3 +282,15 @@ def orders(task: SyncTask) -> list[str]:
         sync.FlowFabric(url, namespace="staging") as ff,
     ):
         assert [ff.run(one).view().execution_kind for one in ff.submit("orders").result(60)] == ["post"] * 2
+
+
+@pytest.mark.parametrize("command", ["flowfabric_worker", "flowfabric worker"])
+def test_a_worker_runs_the_tasks_that_using_sends_to_its_backend(site, command):
+    module = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+    with (site.folder / "site_settings.py").open("a") as settings:
+        settings.write(f'TASKS["dummy"] = {{"BACKEND": "{module}.backends.dummy.DummyBackend"}}\n')
+    declared = "".join(f"@task(backend='{alias}')\ndef {alias}(): return 1\n" for alias in ("plain", "dummy"))
+    site.edit("import SyncTask\n", f"import SyncTask\nfrom {module} import task\n{declared}")
+    with site.running("manage.py", *command.split()) as ff:
+        for name in ("plain", "dummy"):
+            assert ff.submit(f"archive.tasks.{name}", {"args": [], "kwargs": {}}).result(60) == 1

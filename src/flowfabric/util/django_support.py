@@ -84,6 +84,9 @@ def load_django_project() -> None:
     set_up_django()
     if is_django_ready():
         import_module("django.utils.module_loading").autodiscover_modules("tasks")
+        config = import_module("django.apps").apps.app_configs.get("flowfabric")
+        if hasattr(config, "tasks_imported"):
+            config.tasks_imported()
 
 
 def active_locale() -> Locale | None:

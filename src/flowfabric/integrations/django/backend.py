@@ -5,6 +5,7 @@ Workers run only tasks that their own code has declared. A name read from the st
 
 from __future__ import annotations
 
+import sys
 import threading
 import traceback
 from contextvars import copy_context
@@ -15,6 +16,7 @@ from typing import Any, Final, TypedDict
 
 import django
 import msgspec
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 from django.utils import timezone
@@ -129,11 +131,16 @@ class FlowFabricBackend(BaseTaskBackend):
     def validate_task(self, task: base.Task) -> None:
         """Validate a task and register its handler. Django calls this when the task is declared."""
         super().validate_task(task)
+        self._register(task)
+
+    def _register(self, task: base.Task) -> None:
+        # A task of another backend can come here only in one of this backend's queues.
+        lane = task.queue_name if not self.queues or task.queue_name in self.queues else min(self.queues)
         with _lock:
             _tasks.setdefault(task.module_path, task)
             if task.module_path not in self.ff.handlers:
                 retries = self._options.retries
-                self.ff.handler(name=task.module_path, lane=task.queue_name, retries=retries)(self._run)
+                self.ff.handler(name=task.module_path, lane=lane, retries=retries)(self._run)
 
     def enqueue(self, task: base.Task, args: Any, kwargs: dict[str, Any]) -> base.TaskResult:
         """Submit a task. Inside ``transaction.atomic``, it is submitted only if the transaction commits."""
@@ -239,6 +246,23 @@ class FlowFabricBackend(BaseTaskBackend):
         else:
             finished("SUCCESSFUL", value)
             return value
+
+
+def register_tasks() -> None:
+    """Register every imported task on every FlowFabric backend, since ``using`` may send it to any."""
+    modules = [sys.modules.get(f"{app.name}.tasks") for app in apps.get_app_configs()]
+    # The tasks of other classes of backends are not in `_tasks`. `isinstance` would evaluate lazy objects.
+    found = [
+        one
+        for module in modules
+        if module
+        for one in vars(module).values()
+        if issubclass(type(one), base.Task)
+    ]
+    for task in [*_tasks.values(), *found]:
+        for backend in task_backends.all():
+            if isinstance(backend, FlowFabricBackend):
+                backend._register(task)  # noqa: SLF001
 
 
 def backend_of(alias: str) -> FlowFabricBackend:

@@ -5,11 +5,11 @@ from typing import Any
 
 import django
 from django.core.management import BaseCommand, CommandError
-from django.utils.module_loading import autodiscover_modules
 
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import FlowFabricError
 from flowfabric.integrations.django.backend import FlowFabricBackend
+from flowfabric.util.django_support import load_django_project
 
 if django.VERSION >= (6, 0):
     from django.tasks import task_backends
@@ -46,7 +46,7 @@ class Command(BaseCommand):
             raise CommandError(
                 f"TASKS[{alias!r}] is not a FlowFabricBackend. Use --backend to choose another backend."
             )
-        autodiscover_modules("tasks")
+        load_django_project()
         handlers = backend.ff.handlers
         if not handlers:
             raise CommandError("There are no tasks. Declare them in the tasks.py module of an installed app.")
