@@ -225,3 +225,10 @@ def test_a_task_carries_the_values_of_its_enqueue_and_not_of_the_commit():
     tenant.reset(token)
     finish(without, carrying)
     assert (without.return_value, carrying.return_value) == (None, "acme")
+
+
+def test_a_queue_that_no_declaration_names_is_warned_of_once(caplog):
+    task = tasks.task(divide)
+    for queue in ("default", "urgent", "urgent"):
+        task.using(queue_name=queue).enqueue(1, by=1)
+    assert [one.args[0] for one in caplog.records if "declares the queue" in one.msg] == ["urgent"]

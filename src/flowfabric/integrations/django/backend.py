@@ -5,6 +5,7 @@ Workers run only tasks that their own code has declared. A name read from the st
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 import traceback
@@ -68,7 +69,10 @@ class TaskArguments(TypedDict):
 _apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
 _started: Final[set[FlowFabric]] = set()
 _tasks: Final[dict[str, base.Task]] = {}
+_undeclared_queues: Final[set[str]] = set()
 _lock: Final = threading.RLock()
+
+log = logging.getLogger("flowfabric")
 
 _unjournalled: Final = engine_code()
 """A decorator that turns off journalling for the calls that a function makes.
@@ -145,6 +149,8 @@ class FlowFabricBackend(BaseTaskBackend):
     def enqueue(self, task: base.Task, args: Any, kwargs: dict[str, Any]) -> base.TaskResult:
         """Submit a task. Inside ``transaction.atomic``, it is submitted only if the transaction commits."""
         self.validate_task(task)
+        if not self.queues:
+            self._warn_if_undeclared(task.queue_name)
         now = timezone.now()
         result = base.TaskResult(
             task=task,
@@ -179,6 +185,23 @@ class FlowFabricBackend(BaseTaskBackend):
                 ff.within(connections[database].connection).submit(task.module_path, call, **options)
         transaction.on_commit(lambda: signals.task_enqueued.send(type(self), task_result=result), database)
         return result
+
+    def _warn_if_undeclared(self, queue: str) -> None:
+        """Warn once of a queue that workers do not know. It is allowed, since a worker may be told of it."""
+        with _lock:
+            lanes = (
+                _tasks[kind].queue_name if kind in _tasks else handler.lane
+                for kind, handler in self.ff.handlers.items()
+            )
+            if queue in _undeclared_queues or queue in lanes:
+                return
+            _undeclared_queues.add(queue)
+        log.warning(
+            "no imported task declares the queue %r, so its tasks may wait until a worker is started with "
+            "that queue; list your queues in TASKS[%r]['QUEUES'] to have all of them served",
+            queue,
+            self.alias,
+        )
 
     @_unjournalled
     def get_result(self, result_id: str) -> base.TaskResult:

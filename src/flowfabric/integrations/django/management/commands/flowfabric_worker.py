@@ -25,7 +25,10 @@ class Command(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command-line options."""
         parser.add_argument("--backend", default="default", help="backend alias in TASKS (default: default)")
-        parser.add_argument("--queues", help="comma-separated queue names (default: all queues)")
+        parser.add_argument(
+            "--queues",
+            help="comma-separated queue names (default: those in QUEUES and in the tasks' declarations)",
+        )
         parser.add_argument(
             "--concurrency", type=int, default=16, help="maximum number of tasks to run at once (default: 16)"
         )
