@@ -35,6 +35,14 @@ def divide(a, *, by):
     return a / by
 
 
+def own_priority(context):
+    return {None: context.task_result.task.priority}
+
+
+def too_large():
+    return "x" * 2**21
+
+
 def leave():
     sys.exit(3)
 
@@ -232,3 +240,19 @@ def test_a_queue_that_no_declaration_names_is_warned_of_once(caplog):
     for queue in ("default", "urgent", "urgent"):
         task.using(queue_name=queue).enqueue(1, by=1)
     assert [one.args[0] for one in caplog.records if "declares the queue" in one.msg] == ["urgent"]
+
+
+def test_a_task_sees_its_priority_and_may_return_any_key_that_json_takes():
+    finish(result := tasks.task(own_priority, takes_context=True).using(priority=50).enqueue())
+    assert result.return_value == {"null": 50}
+
+
+def test_a_result_that_cannot_be_stored_is_not_signalled_as_a_success():
+    heard = []
+
+    def listen(task_result, **_):
+        heard.append((task_result.id, task_result.status))
+
+    backend.signals.task_finished.connect(listen)
+    finish(result := tasks.task(too_large).enqueue())
+    assert [status for one, status in heard if one == result.id] == [result.status] == ["FAILED"]

@@ -5,6 +5,7 @@ Workers run only tasks that their own code has declared. A name read from the st
 
 from __future__ import annotations
 
+import json
 import logging
 import sys
 import threading
@@ -26,11 +27,11 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from flowfabric import errors
 from flowfabric.client.runs import ENDED, decoded_result
 from flowfabric.client.submissions import SubmitOptions, require_options
-from flowfabric.codec import JSON, decode_value, encode_value
+from flowfabric.codec import JSON, decode_value, encode_value, require_size
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.history import ListAttemptsArgs
-from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.ids import new_execution_id
@@ -229,8 +230,14 @@ class FlowFabricBackend(BaseTaskBackend):
             PublicState.COMPLETED: "SUCCESSFUL",
             PublicState.ACTIVE: "RUNNING",
         }
+        # An operator may have set a priority outside Django's range.
+        priority = max(
+            base.TASK_MIN_PRIORITY, min(info.priority + base.TASK_MIN_PRIORITY, base.TASK_MAX_PRIORITY)
+        )
         result = base.TaskResult(
-            task=_tasks[view.execution_kind].using(backend=self.alias, queue_name=info.lane_id),
+            task=_tasks[view.execution_kind].using(
+                backend=self.alias, queue_name=info.lane_id, priority=priority
+            ),
             id=result_id,
             status=base.TaskResultStatus[statuses.get(view.public_state, "READY")],
             enqueued_at=_datetime(info.created_at),
@@ -260,7 +267,7 @@ class FlowFabricBackend(BaseTaskBackend):
 
         try:
             signals.task_started.send(type(self), task_result=result)
-            value = normalize_json(result.task.call(*context, *call["args"], **call["kwargs"]))
+            value = _storable(self.ff, result.task.call(*context, *call["args"], **call["kwargs"]))
         # SystemExit is caught too, because management commands call `sys.exit`.
         except (Exception, SystemExit) as error:
             result.errors.append(_error(traceback.format_exception_only(error)[0], traceback.format_exc()))
@@ -328,6 +335,19 @@ def _require_submittable(ff: FlowFabric, kind: str, call: TaskArguments, options
             tags=options["tags"] or {},
         ),
     )
+
+
+def _storable(ff: FlowFabric, value: Any) -> Any:
+    """Return a task's result as it will be stored, or raise before ``task_finished`` reports a success."""
+    value = json.loads(json.dumps(normalize_json(value)))  # Keys become strings, as in a JSONField.
+    data, encoding = encode_value(value)
+    codecs = ff._app._codecs  # noqa: SLF001
+    if codecs is None or codecs.offload is None:
+        if codecs is not None and len(data) > RESULT_BYTES_MAX // 2:
+            # Near the limit, it matters whether the codecs shrink the result or add to it.
+            data, _ = ff._portal.call(partial(codecs.encode, data, encoding))  # noqa: SLF001
+        require_size(data, RESULT_BYTES_MAX, "the result")
+    return value
 
 
 def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:
