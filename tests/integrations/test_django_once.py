@@ -3,6 +3,8 @@
 import contextlib
 import sqlite3
 import sys
+import threading
+import unittest
 from datetime import date
 
 import psycopg
@@ -11,9 +13,11 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core.management import call_command
 from django.db import IntegrityError, connection, connections, transaction
+from django.test import TestCase
 from psycopg import IsolationLevel
 
 from flowfabric import RunFailed, SyncTask, Task, sync
+from flowfabric.codec import Encrypt
 from flowfabric.integrations.django import once
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.django_project import configure
@@ -117,6 +121,40 @@ def test_a_step_inside_an_atomic_block_is_refused(ff):
     with simulate(ff), pytest.raises(RunFailed, match="out of the atomic block"):
         ff.submit(checkout).result()
     assert counts() == (0, 0)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_plain_step_inside_an_atomic_block_is_refused_before_it_runs(ff, is_nested):
+    calls = []
+
+    @ff.handler
+    def checkout(task: SyncTask):
+        block = transaction.atomic(lambda: task.step("pay", calls.append, 1))
+        return task.step("outer", block) if is_nested else block()
+
+    with simulate(ff), pytest.raises(RunFailed, match="out of the atomic block"):
+        ff.submit(checkout).result()
+    assert calls == []
+
+
+def test_a_step_may_share_the_transaction_of_a_test_case_and_open_its_own_block(ff):
+    shared = connections["default"]
+
+    @ff.handler
+    def checkout(task: SyncTask):
+        connections["default"] = shared
+        return task.step("pay", transaction.atomic(pay))[0]
+
+    class Checkout(TestCase):
+        def test_it(self):
+            with simulate(ff):
+                assert (ff.submit(checkout).result(), counts()) == (1, (1, 0))
+
+    shared.inc_thread_sharing()
+    result = unittest.TestResult()
+    unittest.TestSuite([Checkout("test_it")]).run(result)
+    shared.dec_thread_sharing()
+    assert (result.testsRun, result.errors, result.failures, counts()) == (1, [], [], (0, 0))
 
 
 def run(ff, function, using="default", retries=0):
@@ -231,3 +269,36 @@ def test_the_step_table_causes_no_serialization_failure(ff, add_database):
         rival.isolation_level = IsolationLevel.SERIALIZABLE
         run(ff, act_as_rival, "other")
     assert counts() == (0, 2)
+
+
+@pytest.mark.realtime
+def test_a_try_that_has_timed_out_does_not_commit(ff):
+    go_on, ended = threading.Event(), threading.Event()
+
+    @ff.handler
+    def checkout(task: SyncTask):
+        def pay_late():
+            try:
+                once(task, lambda: [pay(), go_on.wait(30)])()
+            finally:
+                ended.set()
+
+        with pytest.raises(TimeoutError):
+            task.with_options(timeout=0.05).step("pay", pay_late)
+        go_on.set()
+        return ended.wait(30)
+
+    with simulate(ff):
+        assert (ff.submit(checkout).result(), counts()) == (True, (0, 0))
+
+
+def test_the_result_of_an_app_that_encrypts_is_encrypted_in_the_table(ff):
+    encrypting = sync.FlowFabric("memory://", codec=Encrypt({"k": b"k" * 32}))
+
+    @encrypting.handler
+    def checkout(task: SyncTask) -> date:
+        return task.step("pay", closing(once(task, pay)))[1]
+
+    for paid, crash in enumerate(crash_at_each_step(encrypting, checkout), 1):
+        assert (crash.result, counts()) == (date(2027, 1, 1), (paid, paid)), crash.place
+    assert b"2027-01" not in execute("SELECT string_agg(result, '') FROM flowfabric_step")

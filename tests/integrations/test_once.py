@@ -1,18 +1,20 @@
 """Database steps that commit exactly once, with SQLAlchemy."""
 
 import asyncio
+import threading
 from contextlib import suppress
 
 import pytest
-from sqlalchemy import select, text
+from sqlalchemy import Insert, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
-from flowfabric import Fatal, RunFailed, SyncTask, Task
+from flowfabric import Fatal, FlowFabric, RunFailed, SyncTask, Task
+from flowfabric.codec import Encrypt, Offload
 from flowfabric.contracts import ExplainExecutionArgs, RevokeLeaseArgs
 from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
-from flowfabric.testing import crash_at_each_step
+from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
 from tests.simulations import everywhere
 
@@ -265,3 +267,121 @@ async def test_a_stored_result_that_no_longer_fits_holds_the_execution_back(ff, 
     await sim.advance(10)
     found = await ff.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
     assert "the stored result of 'pay_as_text' does not fit" in found.sentence
+
+
+@only("sqlite")
+@pytest.mark.realtime
+@pytest.mark.slow
+async def test_a_function_that_outlasts_the_cancellation_of_its_run_does_not_commit(ff, database, caplog):
+    inside, go_on, ended = threading.Event(), threading.Event(), threading.Event()
+
+    def pay_slowly(session: Session) -> None:
+        pay(session)
+        inside.set()
+        go_on.wait(30)
+
+    @ff.handler
+    def checkout(task: SyncTask) -> None:
+        try:
+            task.step("pay", database.once(task, pay_slowly))
+        finally:
+            ended.set()
+
+    async with ff, ff.worker(lease_ttl_ms=1_000), asyncio.timeout(30):
+        run = await ff.submit(checkout)
+        await asyncio.to_thread(inside.wait, 30)
+        await run.cancel()
+        while "is stopped: cancelled" not in caplog.text:
+            await asyncio.sleep(0.01)
+        go_on.set()
+        await asyncio.to_thread(ended.wait, 30)
+    assert database.counts() == (0, 0)
+
+
+class AsyncReverse:
+    name = "reverse"
+
+    async def encode(self, data):
+        await asyncio.sleep(0)
+        return data[::-1]
+
+    decode = encode
+
+
+@pytest.mark.parametrize(
+    ("database", "codec", "timeout"),
+    [
+        ("sqlite", Encrypt({"k": b"k" * 32}), None),
+        ("sqlite", AsyncReverse(), 30),
+        ("asyncpg", Encrypt({"k": b"k" * 32}), None),
+        ("asyncpg", AsyncReverse(), None),
+    ],
+    indirect=["database"],
+)
+async def test_the_table_has_results_after_all_codecs_but_offload(database, codec, timeout, tmp_path):
+    ff, addresses = FlowFabric("memory://", codec=[codec, Offload(tmp_path, above=0)]), ["ada@example.org"]
+
+    @ff.handler
+    async def checkout(task: Task) -> str:
+        def read(session: Session) -> str:
+            return addresses.pop()
+
+        return await task.with_options(timeout=timeout).step("read", database.once(task, read))
+
+    async for crash in crash_at_each_step(ff, checkout):
+        assert (crash.result, addresses) == ("ada@example.org", []), crash.place
+        addresses.append("ada@example.org")
+    with database.engine.connect() as connection:
+        stored = b"".join(connection.scalars(select(step_table.c.result)))
+    assert (codec.name.encode() in stored, b"offload" in stored, b"ada@" in stored) == (True, False, False)
+
+
+@only("sqlite")
+async def test_an_async_codec_is_refused_for_a_sync_function_in_the_event_loop(database):
+    ff = FlowFabric("memory://", codec=AsyncReverse())
+
+    @ff.handler
+    async def checkout(task: Task) -> None:
+        await task.step("pay", database.once(task, pay))
+
+    async with simulate(ff):
+        with pytest.raises(RunFailed, match="'reverse' is async"):
+            await (await ff.submit(checkout)).result()
+    assert database.counts() == (0, 0)
+
+
+@only("sqlite")
+@pytest.mark.parametrize("kind", ["routing", "no autobegin", "binds"])
+async def test_the_key_goes_to_the_database_that_the_session_writes_to(ff, database, kind):
+    replica = create_engine("sqlite://")
+
+    class Routing(Session):
+        def get_bind(self, mapper=None, *, clause=None, **_):
+            return database.engine if self._flushing or isinstance(clause, Insert) else replica
+
+    sessions = {
+        "routing": sessionmaker(class_=Routing),
+        "no autobegin": sessionmaker(database.engine, autobegin=False),
+        "binds": sessionmaker(binds={Payment: database.engine, step_table: database.engine}),
+    }[kind]
+
+    @ff.handler
+    async def checkout(task: Task) -> int:
+        return (await task.step("pay", once(task, sessions, pay))).number
+
+    paid = 0
+    async for crash in crash_at_each_step(ff, checkout):
+        paid += 1
+        assert (crash.result, database.counts()) == (paid, (paid, paid)), crash.place
+    assert paid > 1
+
+
+@only("sqlite")
+async def test_sessions_without_a_database_for_the_table_are_refused(ff, sim, database):
+    @ff.handler
+    async def checkout(task: Task) -> None:
+        await task.step("pay", once(task, sessionmaker(binds={Payment: database.engine}), pay))
+
+    with pytest.raises(RunFailed, match="add step_table to their binds"):
+        await (await ff.submit(checkout)).result()
+    assert database.counts() == (0, 0)

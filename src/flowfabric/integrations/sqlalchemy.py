@@ -22,10 +22,11 @@ from sqlalchemy import (
     select,
 )
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.orm.session import SessionTransactionState
+from sqlalchemy.util import await_only
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput
@@ -130,7 +131,7 @@ def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> 
     Raises:
         TypeError: ``sessions`` is not a session factory, or is sync although the function is async.
     """
-    step = DatabaseStep(task, function)
+    step = DatabaseStep(task, function, await_only if isinstance(sessions, async_sessionmaker) else None)
     if not isinstance(sessions, (sessionmaker, async_sessionmaker)):
         raise TypeError(
             f"once takes a sessionmaker or an async_sessionmaker, not a {type(sessions).__name__}"
@@ -175,7 +176,15 @@ class _StepTransaction:
         self.result: bytes | None = None
         self._step, self._key, self._session = step, key, session
         self._get_connection = session.connection
-        self._bind = session.get_bind(clause=step_table)
+        try:
+            # A session that routes by statement must choose the database that takes writes.
+            self._bind = session.get_bind(clause=step_table.insert())
+        except UnboundExecutionError as error:
+            raise InvalidInput(
+                "The sessions of once(...) have no database for step_table. Give them a bind, or add "
+                "step_table to their binds.",
+                field="sessions",
+            ) from error
         # A transaction that the caller has opened cannot be begun again.
         self._is_used = isinstance(self._bind, Connection) and self._bind.in_transaction()
         self._is_ended = self._is_committing = self._is_taken = False
@@ -211,8 +220,9 @@ class _StepTransaction:
             raise ends_transaction()
         self._session.flush()
         data = self._step.encode(value)
-        if not self._store_result(data):
+        if not self._store_result(self._step.to_row(data)):
             raise ends_transaction()
+        self._step.require_awaited()
         self._is_committing = True
         # No public attribute says whether every bind has committed. The state changes again when the
         # transaction closes, which a listener that raises in `after_commit` prevents.
@@ -262,7 +272,9 @@ class _StepTransaction:
                     ) from error
 
     def _connect(self, options: Any = None) -> Connection:
-        return self._get_connection(bind_arguments={"clause": step_table}, execution_options=options)
+        if not (self._session.autobegin or self._session.in_transaction()):
+            self._session.begin()
+        return self._get_connection(bind_arguments={"clause": step_table.insert()}, execution_options=options)
 
     def _insert_key(self, options: Any = None) -> bool:
         """Return whether the key was free. This waits for an open transaction that has inserted it."""
@@ -283,7 +295,7 @@ class _StepTransaction:
             stored = select(step_table.c.result).where(step_table.c.step_key == self._key)
             if (row := self._connect().execute(stored, execution_options=self._own_options).first()) is None:
                 raise
-            self.result, self._is_taken = row.result, True
+            self.result, self._is_taken = self._step.from_row(row.result), True
             return False
         self._watch(connection)
         return True

@@ -15,11 +15,20 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from flowfabric.errors import InvalidInput
 from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
-from flowfabric.reruns.contexts import Changes, ContextMirror
-from flowfabric.util.django_support import call_and_close, close_broken_connections, close_connections
+from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
+from flowfabric.util.django_support import (
+    Locale,
+    activate_locale,
+    active_locale,
+    call_and_close,
+    close_broken_connections,
+    close_connections,
+    database_in_atomic_block,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -29,6 +38,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _Outcome = tuple[Any, BaseException | None]
+_SharedOutcome = tuple[_Outcome, Changes, Locale | None]
 
 _handler_thread: contextvars.ContextVar[HandlerThread | None] = contextvars.ContextVar(
     "flowfabric_thread", default=None
@@ -136,7 +146,7 @@ class CallingThread:
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
         """Run an async call in the event loop as part of this thread's branch, and return its result."""
-        self._run.loop.call_soon_threadsafe(self._start, make)
+        self._run.loop.call_soon_threadsafe(self._start, make, active_locale())
         while not isinstance(item := self._inbox.get(), asyncio.Task):
             item()
         result: R = item.result()
@@ -147,6 +157,9 @@ class CallingThread:
 
         The function is awaited to its end even if the caller is cancelled, since a thread cannot be
         cancelled.
+
+        Raises:
+            InvalidInput: the thread is inside Django's ``atomic``. The function has not run.
         """
         branch = current_branch()
         assert branch is not None
@@ -155,6 +168,13 @@ class CallingThread:
         def call() -> Any:
             tokens = active_branch.set(branch), current_call.set(None)
             try:
+                if (alias := database_in_atomic_block()) is not None:
+                    raise InvalidInput(
+                        f"A step cannot run inside an open transaction of the database {alias!r}, which "
+                        "could roll back after the step is recorded. Move the step out of the atomic block, "
+                        "and use atomic or once(...) inside the step.",
+                        field="step",
+                    )
                 close_broken_connections()
                 return function()
             finally:
@@ -173,7 +193,7 @@ class CallingThread:
             run.waiting[self._ident] += 1
             run.threads.discard(branch)
 
-    def _start(self, make: Callable[[CallingThread], Awaitable[Any]]) -> None:
+    def _start(self, make: Callable[[CallingThread], Awaitable[Any]], locale: Locale | None) -> None:
         branch, run, gate = self._branch, self._run, self._branch.gate
         assert gate is not None
         active_branch.set(branch)
@@ -186,6 +206,7 @@ class CallingThread:
                 gate.code.threads.setdefault(run.caller, ThreadWatch(run.caller, reports_end=False))
 
         async def carry_out() -> Any:
+            activate_locale(locale)
             return await make(self)
 
         def hand_back(task: asyncio.Task[Any]) -> None:
@@ -252,20 +273,22 @@ class HandlerThread:
         finished, _ = _start_thread(self._in_shared_context(function), name=self._name)
         return self._take_over(await asyncio.shield(finished))
 
-    def _in_shared_context(self, function: Callable[[], Any]) -> Callable[[], tuple[_Outcome, Changes]]:
+    def _in_shared_context(self, function: Callable[[], Any]) -> Callable[[], _SharedOutcome]:
         """Wrap a function so that it sees the task's changes to the context, and returns its own."""
-        changes = self._in_task.take_changes()
+        changes, locale = self._in_task.take_changes(), active_locale()
 
-        def call() -> tuple[_Outcome, Changes]:
+        def call() -> _SharedOutcome:
             self._in_thread.apply(changes)
-            return _outcome(None, function), self._in_thread.take_changes()
+            activate_locale(locale)
+            return _outcome(None, function), self._in_thread.take_changes(), active_locale()
 
         return partial(self._context.run, call)
 
     def _take_over(self, wrapped: _Outcome) -> Any:
         """Apply the changes that a function has made to the context, and return the function's result."""
-        outcome, changes = _result(wrapped)
+        outcome, changes, locale = _result(wrapped)
         self._in_task.apply(changes)
+        activate_locale(locale)
         return _result(outcome)
 
     def start(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[_Outcome]:
@@ -278,7 +301,7 @@ class HandlerThread:
                 self.is_busy = False
 
         self.is_busy = True
-        job, finished = _job(contextvars.copy_context(), call)
+        job, finished = _job(isolated_context(), call)
         self._jobs.put(job)
         return finished
 
@@ -293,10 +316,12 @@ def _start_thread(
 ) -> tuple[asyncio.Future[_Outcome], int]:
     """Call a function in a thread, and return a future for the outcome and the thread's id."""
     branch, shared = current_branch(), _handler_thread.get()
+    if (locale := active_locale()) is not None:
+        function = partial(_in_locale, locale, function)
     if shared is not None and not (shared.is_busy or shared.is_closed):
         finished, thread = shared.start(function, *args), shared.thread
     else:
-        job, finished = _job(contextvars.copy_context(), call_and_close, function, *args)
+        job, finished = _job(isolated_context(), call_and_close, function, *args)
         thread = threading.Thread(target=job, name=name, daemon=True)
         thread.start()
     if branch is not None:
@@ -304,6 +329,11 @@ def _start_thread(
         finished.add_done_callback(lambda _: ended(), context=contextvars.Context())
     assert thread.ident is not None
     return finished, thread.ident
+
+
+def _in_locale(locale: Locale, function: Callable[..., R], *args: Any) -> R:
+    activate_locale(locale)
+    return function(*args)
 
 
 def _job(

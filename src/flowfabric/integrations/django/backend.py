@@ -5,6 +5,9 @@ Workers run only tasks that their own code has declared. A name read from the st
 
 from __future__ import annotations
 
+import json
+import logging
+import sys
 import threading
 import traceback
 from contextvars import copy_context
@@ -15,6 +18,7 @@ from typing import Any, Final, TypedDict
 
 import django
 import msgspec
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 from django.utils import timezone
@@ -23,11 +27,11 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from flowfabric import errors
 from flowfabric.client.runs import ENDED, decoded_result
 from flowfabric.client.submissions import SubmitOptions, require_options
-from flowfabric.codec import JSON, decode_value, encode_value
+from flowfabric.codec import JSON, decode_value, encode_value, require_size
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.history import ListAttemptsArgs
-from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.ids import new_execution_id
@@ -66,7 +70,10 @@ class TaskArguments(TypedDict):
 _apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
 _started: Final[set[FlowFabric]] = set()
 _tasks: Final[dict[str, base.Task]] = {}
+_undeclared_queues: Final[set[str]] = set()
 _lock: Final = threading.RLock()
+
+log = logging.getLogger("flowfabric")
 
 _unjournalled: Final = engine_code()
 """A decorator that turns off journalling for the calls that a function makes.
@@ -129,15 +136,22 @@ class FlowFabricBackend(BaseTaskBackend):
     def validate_task(self, task: base.Task) -> None:
         """Validate a task and register its handler. Django calls this when the task is declared."""
         super().validate_task(task)
+        self._register(task)
+
+    def _register(self, task: base.Task) -> None:
+        # A task of another backend can come here only in one of this backend's queues.
+        lane = task.queue_name if not self.queues or task.queue_name in self.queues else min(self.queues)
         with _lock:
             _tasks.setdefault(task.module_path, task)
             if task.module_path not in self.ff.handlers:
                 retries = self._options.retries
-                self.ff.handler(name=task.module_path, lane=task.queue_name, retries=retries)(self._run)
+                self.ff.handler(name=task.module_path, lane=lane, retries=retries)(self._run)
 
     def enqueue(self, task: base.Task, args: Any, kwargs: dict[str, Any]) -> base.TaskResult:
         """Submit a task. Inside ``transaction.atomic``, it is submitted only if the transaction commits."""
         self.validate_task(task)
+        if not self.queues:
+            self._warn_if_undeclared(task.queue_name)
         now = timezone.now()
         result = base.TaskResult(
             task=task,
@@ -173,6 +187,23 @@ class FlowFabricBackend(BaseTaskBackend):
         transaction.on_commit(lambda: signals.task_enqueued.send(type(self), task_result=result), database)
         return result
 
+    def _warn_if_undeclared(self, queue: str) -> None:
+        """Warn once of a queue that workers do not know. It is allowed, since a worker may be told of it."""
+        with _lock:
+            lanes = (
+                _tasks[kind].queue_name if kind in _tasks else handler.lane
+                for kind, handler in self.ff.handlers.items()
+            )
+            if queue in _undeclared_queues or queue in lanes:
+                return
+            _undeclared_queues.add(queue)
+        log.warning(
+            "no imported task declares the queue %r, so its tasks may wait until a worker is started with "
+            "that queue; list your queues in TASKS[%r]['QUEUES'] to have all of them served",
+            queue,
+            self.alias,
+        )
+
     @_unjournalled
     def get_result(self, result_id: str) -> base.TaskResult:
         """Return a task's state, errors and return value.
@@ -199,8 +230,14 @@ class FlowFabricBackend(BaseTaskBackend):
             PublicState.COMPLETED: "SUCCESSFUL",
             PublicState.ACTIVE: "RUNNING",
         }
+        # An operator may have set a priority outside Django's range.
+        priority = max(
+            base.TASK_MIN_PRIORITY, min(info.priority + base.TASK_MIN_PRIORITY, base.TASK_MAX_PRIORITY)
+        )
         result = base.TaskResult(
-            task=_tasks[view.execution_kind].using(backend=self.alias, queue_name=info.lane_id),
+            task=_tasks[view.execution_kind].using(
+                backend=self.alias, queue_name=info.lane_id, priority=priority
+            ),
             id=result_id,
             status=base.TaskResultStatus[statuses.get(view.public_state, "READY")],
             enqueued_at=_datetime(info.created_at),
@@ -230,7 +267,7 @@ class FlowFabricBackend(BaseTaskBackend):
 
         try:
             signals.task_started.send(type(self), task_result=result)
-            value = normalize_json(result.task.call(*context, *call["args"], **call["kwargs"]))
+            value = _storable(self.ff, result.task.call(*context, *call["args"], **call["kwargs"]))
         # SystemExit is caught too, because management commands call `sys.exit`.
         except (Exception, SystemExit) as error:
             result.errors.append(_error(traceback.format_exception_only(error)[0], traceback.format_exc()))
@@ -239,6 +276,23 @@ class FlowFabricBackend(BaseTaskBackend):
         else:
             finished("SUCCESSFUL", value)
             return value
+
+
+def register_tasks() -> None:
+    """Register every imported task on every FlowFabric backend, since ``using`` may send it to any."""
+    modules = [sys.modules.get(f"{app.name}.tasks") for app in apps.get_app_configs()]
+    # The tasks of other classes of backends are not in `_tasks`. `isinstance` would evaluate lazy objects.
+    found = [
+        one
+        for module in modules
+        if module
+        for one in vars(module).values()
+        if issubclass(type(one), base.Task)
+    ]
+    for task in [*_tasks.values(), *found]:
+        for backend in task_backends.all():
+            if isinstance(backend, FlowFabricBackend):
+                backend._register(task)  # noqa: SLF001
 
 
 def backend_of(alias: str) -> FlowFabricBackend:
@@ -281,6 +335,19 @@ def _require_submittable(ff: FlowFabric, kind: str, call: TaskArguments, options
             tags=options["tags"] or {},
         ),
     )
+
+
+def _storable(ff: FlowFabric, value: Any) -> Any:
+    """Return a task's result as it will be stored, or raise before ``task_finished`` reports a success."""
+    value = json.loads(json.dumps(normalize_json(value)))  # Keys become strings, as in a JSONField.
+    data, encoding = encode_value(value)
+    codecs = ff._app._codecs  # noqa: SLF001
+    if codecs is None or codecs.offload is None:
+        if codecs is not None and len(data) > RESULT_BYTES_MAX // 2:
+            # Near the limit, it matters whether the codecs shrink the result or add to it.
+            data, _ = ff._portal.call(partial(codecs.encode, data, encoding))  # noqa: SLF001
+        require_size(data, RESULT_BYTES_MAX, "the result")
+    return value
 
 
 def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:

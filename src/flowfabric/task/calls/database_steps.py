@@ -16,8 +16,11 @@ from flowfabric.codec import Undecodable
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.branches import Try
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.base import TaskBase, runtime_of
+from flowfabric.task.calls.database_codecs import RowCodecs, Wait
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.leases.lease import Stop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -26,6 +29,7 @@ F = TypeVar("F", bound="Callable[..., Any]")
 
 TABLE: Final = "flowfabric_step"
 _ACTIVE_TRANSACTION: Final = "25001"
+_ATTEMPT_IS_OVER: Final = (Stop.ATTEMPT_TIMEOUT, Stop.EXECUTION_DEADLINE, Stop.CANCELLED)
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -33,11 +37,16 @@ log = logging.getLogger("flowfabric.worker")
 class DatabaseStep:
     """A function that runs as a database step of a task.
 
+    Args:
+        task: the handler's task.
+        function: the function.
+        wait: how the transaction's sync code can await a codec, if it can.
+
     Raises:
         TypeError: ``task`` is not a task, or ``function`` is not callable.
     """
 
-    def __init__(self, task: TaskBase, function: Callable[..., Any]) -> None:
+    def __init__(self, task: TaskBase, function: Callable[..., Any], wait: Wait | None = None) -> None:
         if not isinstance(task, TaskBase):
             raise TypeError(f"once takes the handler's task first, not a {type(task).__name__}")
         if not callable(function):
@@ -45,6 +54,8 @@ class DatabaseStep:
         self._runtime, self._function = runtime_of(task), function
         self._name: str = getattr(function, "__name__", "once")
         self._returns = return_type(function)
+        codecs = self._runtime.leased.engine.codecs
+        self._codecs = None if codecs is None else RowCodecs(codecs, self._runtime.run.loop, wait)
 
     def wrap(self, wrapper: F) -> F:
         """Give a wrapper the function's name and return type, by which a step decodes its result."""
@@ -60,7 +71,7 @@ class DatabaseStep:
             InvalidInput: the code is not in a step, the step has used its key already, or the block has sent
                 a statement that must come before the transaction's first query.
         """
-        tries = [scope for scope in self._runtime.journal.branch().cancel_scopes if isinstance(scope, Try)]
+        tries = self._tries()
         if not tries:
             raise InvalidInput(
                 'A function of once(...) must run as a step: task.step("name", once(...), arguments).',
@@ -73,6 +84,7 @@ class DatabaseStep:
                 field="once",
             )
         current.in_transaction = True
+        current.is_cleanup = self._runtime.leased.lease.stop_reason in _ATTEMPT_IS_OVER
         try:
             yield self._runtime.step_key
             current.has_committed = True
@@ -89,6 +101,19 @@ class DatabaseStep:
         finally:
             current.in_transaction = False
 
+    def require_awaited(self) -> None:
+        """Raise if the handler has given the try up, whose thread has run on. Call it just before the commit.
+
+        A worker that has only lost its lease may commit, because its successor reads the result.
+
+        Raises:
+            LeaseLostInterrupt: the try has timed out or was cancelled, or its attempt has ended meanwhile.
+        """
+        tries = self._tries()
+        is_cut_off = self._runtime.leased.lease.stop_reason in _ATTEMPT_IS_OVER and not tries[-1].is_cleanup
+        if is_cut_off or tries[-1].has_ended or any(one.is_stopped for one in tries):
+            raise LeaseLostInterrupt(f"{self._name!r} was rolled back, because its step had been given up")
+
     def log_failed_callback(self, error: Exception) -> None:
         """Log an error that a callback raised after the commit, which must not fail the step."""
         log.error(
@@ -100,6 +125,14 @@ class DatabaseStep:
         data = step_bytes(self._name, value, self._returns)
         value_from_bytes(data, self._returns)
         return data
+
+    def to_row(self, data: bytes) -> bytes:
+        """Apply the app's codecs to an encoded result."""
+        return data if self._codecs is None else self._codecs.to_row(data)
+
+    def from_row(self, data: bytes | None) -> bytes | None:
+        """Undo the app's codecs in a row's result."""
+        return data if self._codecs is None or data is None else self._codecs.from_row(bytes(data))
 
     def decode(self, data: bytes | None) -> Any:
         """Decode a stored result. If it no longer fits the function's type, hold the execution back.
@@ -118,6 +151,9 @@ class DatabaseStep:
             self._runtime.leased.hold_back(
                 f"the stored result of {self._name!r} does not fit its type: {error}"
             )
+
+    def _tries(self) -> list[Try]:
+        return [scope for scope in self._runtime.journal.branch().cancel_scopes if isinstance(scope, Try)]
 
 
 def sqlstate_of(error: Exception) -> str | None:
