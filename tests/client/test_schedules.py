@@ -225,7 +225,7 @@ async def test_an_override_outlives_the_end_and_the_return_of_a_declared_schedul
 async def test_a_time_that_waits_for_its_jitter_runs_in_spite_of_a_change(ff, sim, begun):
     schedule = await ff.create_schedule("s", Every(2 * HOUR, jitter=HOUR), "sweep")
     await sim.advance(2 * HOUR)
-    await schedule.change(Every(HOUR))
+    await schedule.change(Every(HOUR, jitter=0))
     await sim.advance(HOUR)
     assert begun == [(2, 2), (3, 3)]
 
@@ -288,3 +288,17 @@ async def test_many_triggers_that_are_sent_again_submit_one_run_each():
         await asyncio.sleep(0.002)
         assert await ff.engine.execute_many(triggers, request_ids=request_ids) == first
         assert len([run async for run in ff.runs()]) == 20
+
+
+@on("memory", "http")
+async def test_a_change_keeps_the_options_that_it_omits(ff, sim):
+    when = Cron("0 6 * * *", tz="Asia/Tokyo", overlap="queue", catch_up="all", jitter=5)
+    schedule = await ff.create_schedule("s", when, "sweep")
+    for change, expected in [
+        (Cron("0 7 * * *"), ("0 7 * * * (Asia/Tokyo)", "queue", "all", 5)),
+        (Cron("0 7 * * *", overlap="skip", jitter=0), ("0 7 * * * (Asia/Tokyo)", "skip", "all", 0)),
+        (Every(HOUR), ("every 1h", "skip", "all", 0)),
+    ]:
+        await schedule.change(change)
+        view = await schedule.view()
+        assert (view.when, view.overlap, view.catch_up, view.jitter) == expected

@@ -30,3 +30,10 @@ async def test_each_verb_has_a_route(client):
 async def test_a_wrong_schedule_is_not_created(client, wrong):
     assert (await client.post("/v1/schedules", json=YEARLY | wrong)).status_code == 400
     assert (await client.get("/v1/schedules")).json()["schedules"] == []
+
+
+async def test_a_change_keeps_the_options_that_it_omits(client):
+    await client.post("/v1/schedules", json=YEARLY | {"overlap": "queue", "catch_up": "all"})
+    await client.post(f"{PATH}/change", json={"cron": "@daily", "overlap": "skip"})
+    timing = (await client.get(PATH)).json()["timing"]
+    assert (timing["tz"], timing["overlap"], timing["catch_up"]) == ("Asia/Tokyo", "skip", "all")

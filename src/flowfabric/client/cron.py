@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 import msgspec
 
 from flowfabric.contracts.ids import Name
-from flowfabric.contracts.schedules import CatchUp, Overlap, ScheduleTiming
+from flowfabric.contracts.schedules import TIMING_OPTIONS, CatchUp, Overlap, ScheduleTiming
 from flowfabric.core.cron import local_time, times_after
 from flowfabric.errors import InvalidInput
 from flowfabric.util.arguments import instant_ms, milliseconds, refusal, require
@@ -22,12 +22,18 @@ CatchUpName: TypeAlias = Literal["latest", "none", "all"]
 class When:
     """The base class of ``Cron`` and ``Every``."""
 
-    def __init__(self, overlap: str, catch_up: str, jitter: timedelta | float, **times: Any) -> None:
-        require(overlap, Overlap, "overlap", f"one of {', '.join(Overlap)}")
-        require(catch_up, CatchUp, "catch_up", f"one of {', '.join(CatchUp)}")
+    def __init__(
+        self, overlap: str | None, catch_up: str | None, jitter: timedelta | float | None, **times: Any
+    ) -> None:
+        if overlap is not None:
+            require(overlap, Overlap, "overlap", f"one of {', '.join(Overlap)}")
+        if catch_up is not None:
+            require(catch_up, CatchUp, "catch_up", f"one of {', '.join(CatchUp)}")
         fields = {"overlap": overlap, "catch_up": catch_up, "jitter_ms": milliseconds(jitter, "jitter")}
+        given = {name: value for name, value in (fields | times).items() if value is not None}
+        self._omitted = tuple(name for name in TIMING_OPTIONS if name not in given)
         try:
-            self.timing = msgspec.convert(fields | times, ScheduleTiming)
+            self.timing = msgspec.convert(given, ScheduleTiming)
         except msgspec.ValidationError as error:
             raise InvalidInput(field="schedule", rule=str(error), rule_is="problem") from None
         self.timing.validate()
@@ -60,6 +66,9 @@ class Cron(When):
     If neither the minute nor the hour contains ``*``, the expression names wall-clock times, which occur once
     a day even when daylight saving time changes. Otherwise it follows elapsed time.
 
+    The defaults are UTC, ``overlap="skip"``, ``catch_up="latest"`` and no jitter. In ``Schedule.change``, an
+    omitted option keeps its current value instead.
+
     Args:
         expression: five fields (minute, hour, day of month, month and day of week), in which names, ``L`` and
             ``#`` are allowed; or ``@hourly``, ``@daily``, ``@weekly``, ``@monthly`` or ``@yearly``. A step
@@ -78,16 +87,17 @@ class Cron(When):
         self,
         expression: str,
         *,
-        tz: str = "UTC",
-        overlap: OverlapName = "skip",
-        catch_up: CatchUpName = "latest",
-        jitter: timedelta | float = 0,
+        tz: str | None = None,
+        overlap: OverlapName | None = None,
+        catch_up: CatchUpName | None = None,
+        jitter: timedelta | float | None = None,
     ) -> None:
         if not isinstance(expression, str) or not expression.strip():
             raise refusal("cron", expression, "five fields, such as '30 2 * * MON-FRI'")
         # The time zone may also be a ZoneInfo, whose `key` is its name.
         tz = getattr(tz, "key", tz)
-        require(tz, Name, "tz", "the name of an IANA zone, such as 'Europe/Berlin'")
+        if tz is not None:
+            require(tz, Name, "tz", "the name of an IANA zone, such as 'Europe/Berlin'")
         super().__init__(overlap, catch_up, jitter, cron=" ".join(expression.split()), tz=tz)
         if warning := self.timing.warning:
             warnings.warn(warning, stacklevel=2)
@@ -110,9 +120,9 @@ class Every(When):
         self,
         period: timedelta | float,
         *,
-        overlap: OverlapName = "skip",
-        catch_up: CatchUpName = "latest",
-        jitter: timedelta | float = 0,
+        overlap: OverlapName | None = None,
+        catch_up: CatchUpName | None = None,
+        jitter: timedelta | float | None = None,
     ) -> None:
         super().__init__(overlap, catch_up, jitter, every_ms=milliseconds(period, "period"))
 

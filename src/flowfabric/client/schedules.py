@@ -142,11 +142,12 @@ class Schedule:
         return (await self._execute(command)).count
 
     async def change(self, when: Cron | Every, reason: str = "") -> None:
-        """Change the schedule's timing to ``when``, including its options such as ``overlap``.
+        """Change the schedule's timing to ``when``. Options that ``when`` omits, such as ``tz``, are kept.
 
         Each value that differs from the declared value is stored as an operator's override.
         """
-        await self._execute(ChangeScheduleArgs(**self._named, timing=timing_of(when), reason=reason))
+        timing, keep = timing_of(when), when._omitted  # noqa: SLF001
+        await self._execute(ChangeScheduleArgs(**self._named, timing=timing, reason=reason, keep=keep))
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared timing, and return the removed overrides. A paused schedule stays paused.

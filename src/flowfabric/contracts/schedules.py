@@ -32,6 +32,8 @@ SCHEDULE_TAG: Final = "flowfabric.schedule"
 SCHEDULED_AT_TAG: Final = "flowfabric.scheduled_at"
 """The tag that holds an execution's scheduled time, in ISO 8601 in the schedule's time zone."""
 
+TIMING_OPTIONS: Final = ("tz", "overlap", "catch_up", "jitter_ms")
+
 _CRON_FIELDS: Final = 5
 _PERIOD_MS_MIN: Final = 1_000
 _Span: TypeAlias = Annotated[int, Meta(ge=0, le=100 * 366 * 86_400_000)]
@@ -244,10 +246,14 @@ class ChangeScheduleArgs(Command[ScheduleUpdated]):
     name: Name
     timing: ScheduleTiming
     reason: Text = ""
+    keep: Annotated[tuple[Name, ...], Meta(max_length=len(TIMING_OPTIONS))] = ()
+    """The fields of ``timing`` that keep their current values. Only a cron expression keeps ``tz``."""
 
     def validate(self) -> None:
-        """Validate the new timing's time zone and its cron expression or period."""
+        """Validate the new timing's time zone and its cron expression or period, and ``keep``."""
         self.timing.validate()
+        if not set(self.keep) <= set(TIMING_OPTIONS):
+            raise InvalidInput(field="keep", rule=f"any of {', '.join(TIMING_OPTIONS)}")
 
 
 class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):

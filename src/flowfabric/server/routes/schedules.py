@@ -15,6 +15,7 @@ from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.ids import DurationMs, Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.schedules import (
+    TIMING_OPTIONS,
     BackfillScheduleArgs,
     ChangeScheduleArgs,
     DeleteScheduleArgs,
@@ -32,6 +33,7 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.auth import Role
+from flowfabric.server.request import JSON
 from flowfabric.server.routes.budgets import OverrideRemoval
 from flowfabric.server.routing import (
     CURSOR,
@@ -76,7 +78,7 @@ class ScheduleDocument(TimingDocument):
 
 
 class ScheduleChange(TimingDocument):
-    """A new timing for a schedule."""
+    """A new timing for a schedule. Omitted options keep their current values."""
 
     reason: Text = ""
 
@@ -164,12 +166,13 @@ def _register_action(name: str, kind: Any, body: type[Any], summary: str) -> Non
     """Register a POST route whose command is built from the schedule's name and the body's fields."""
 
     async def endpoint(request: ApiRequest) -> Response:
-        document = await request.document(body)
-        fields = (
-            {"timing": document.timing(), "reason": document.reason}
-            if body is ScheduleChange
-            else asdict(document)
-        )
+        if body is ScheduleChange:
+            given = await request.document(dict[str, msgspec.Raw])
+            change = request.unpacked(msgspec.json.encode(given), ScheduleChange, JSON)
+            keep = tuple(option for option in TIMING_OPTIONS if option not in given)
+            fields = {"timing": change.timing(), "reason": change.reason, "keep": keep}
+        else:
+            fields = asdict(await request.document(body))
         return request.respond(await request.execute(kind(**_schedule_key(request), **fields)))
 
     operation = operation_name(kind)

@@ -130,7 +130,7 @@ class OverrideConformance(StoreSuite):
             return (await bed.execute(DescribeScheduleArgs(**NAMED))).timing
 
         await declare(cron="@daily", tz="Asia/Tokyo")
-        await bed.execute(ChangeScheduleArgs(**NAMED, timing=ScheduleTiming(every_ms=90_500)))
+        await bed.execute(ChangeScheduleArgs(**NAMED, timing=ScheduleTiming(every_ms=90_500), keep=()))
         queueing = ScheduleTiming(every_ms=90_500, overlap=Overlap.QUEUE)
         assert await declare(cron="@hourly", tz="Asia/Tokyo", overlap=Overlap.QUEUE) == queueing
         await bed.execute(RemoveScheduleOverridesArgs(**NAMED, settings=("when",)))

@@ -174,12 +174,14 @@ def _result_if_ignored(
 def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
     """Override the timing settings that differ from the schedule's current timing."""
     schedule = get_schedule(work, args)
-    if _values(schedule.timing) == _values(args.timing):
+    kept = [name for name in args.keep if name != "tz" or args.timing.cron]
+    timing = replace(args.timing, **{name: getattr(schedule.timing, name) for name in kept})
+    if _values(schedule.timing) == _values(timing):
         return UNCHANGED
     log_schedule_action(
-        work, "schedule_changed", args, old=str(schedule.timing), new=str(args.timing), reason=args.reason
+        work, "schedule_changed", args, old=str(schedule.timing), new=str(timing), reason=args.reason
     )
-    settings = overrides.override(work, _settings_of(schedule), _values(args.timing), args.reason)
+    settings = overrides.override(work, _settings_of(schedule), _values(timing), args.reason)
     _apply(work, work.edit(schedule), settings, template_of(work, schedule))
     return CHANGED
 
