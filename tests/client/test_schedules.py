@@ -8,6 +8,8 @@ import pytest
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts import Family, TailEventsArgs
 from flowfabric.contracts.schedules import TriggerScheduleArgs
+from flowfabric.core.records import Execution
+from flowfabric.engine.operations.lists import load_all
 from flowfabric.testing import simulate
 from tests.simulations import START, everywhere, on
 
@@ -302,3 +304,32 @@ async def test_a_change_keeps_the_options_that_it_omits(ff, sim):
         await schedule.change(change)
         view = await schedule.view()
         assert (view.when, view.overlap, view.catch_up, view.jitter) == expected
+
+
+def sweeper(**options):
+    app = FlowFabric()
+
+    @app.handler(**options)
+    async def sweep(task: Task) -> list:
+        return [task.lane, task.lock]
+
+    return app
+
+
+@on("memory", "http")
+async def test_omitted_options_follow_the_handler_and_given_options_stay(ff, sim):
+    await ff.create_quota("old", max_concurrent=1)
+    old, new = sweeper(priority=1, quota="old", lock="a"), sweeper(lane="reports", priority=2, lock="b")
+    for app in (old, new):
+        await sim.deploy(app)
+        follows = await app.create_schedule("follows", Every(HOUR), "sweep")
+        stays = await app.create_schedule("stays", Every(HOUR), "sweep", lane="reports", priority=7, lock="c")
+    runs = [await follows.trigger(), await stays.trigger()]
+    assert [await run.result() for run in runs] == [["reports", "b"], ["reports", "c"]]
+    stored = await load_all(sim.engine.store, Execution, [run.execution_id for run in runs])
+    assert [one.priority for one in stored] == [2, 7]
+    await ff.quota("old").change_limits(max_requests=1, per=HOUR)
+    before = sim.now
+    for _ in range(2):
+        await (await follows.trigger()).result()
+    assert sim.now - before < HOUR / 2

@@ -151,6 +151,7 @@ def _declaration_of(creation: Creation) -> Declaration:
         timing=creation.timing,
         submission=creation.submission,
         delay_ms=creation.delay_ms,
+        inherited=creation.inherited,
         by_handler=False,
     )
 

@@ -27,6 +27,7 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.core.cron import local_time
+from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.util.arguments import delay_ms, refusal, require
@@ -269,6 +270,23 @@ async def schedule_creation(
         timing=when if isinstance(when, ScheduleTiming) else timing_of(when),
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
+        inherited=_inherited(options),
+    )
+
+
+def _inherited(options: SubmitOptions) -> tuple[str, ...]:
+    """Return the parts of a submission that its options leave to the handler."""
+    given = {
+        "lane_id": options.get("lane") or None,
+        "priority": options.get("priority"),
+        "budget_ids": options.get("budgets"),
+        "quota_policy_id": options.get("quota") or None,
+        "on_failure": options.get("on_failure"),
+    }
+    return tuple(
+        name
+        for name in ("lane_id", "priority", *SUBMISSION_TIME_FIELDS)
+        if given.get(name) is None and getattr(options.get("policy"), name, None) is None
     )
 
 

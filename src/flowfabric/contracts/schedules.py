@@ -37,6 +37,7 @@ TIMING_OPTIONS: Final = ("tz", "overlap", "catch_up", "jitter_ms")
 _CRON_FIELDS: Final = 5
 _PERIOD_MS_MIN: Final = 1_000
 _Span: TypeAlias = Annotated[int, Meta(ge=0, le=100 * 366 * 86_400_000)]
+_Inherited: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=32)]
 
 
 class Overlap(Word):
@@ -193,6 +194,11 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
     """The template for each submitted execution. The schedule sets its id and namespace."""
     delay_ms: DurationMs = 0
     """The delay between each execution's submission and the time when it may be claimed."""
+    inherited: _Inherited = ()
+    """The parts of ``submission`` that were not given, and so follow the handler's current declaration.
+
+    These are ``lane_id``, ``priority``, and names of the policy's fields.
+    """
     existing_only: bool = False
     """If true, create nothing, and only check that an identical schedule exists.
 
@@ -221,6 +227,8 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
     False if an application creates the schedule explicitly at start-up. In that case ``version`` is ignored.
     """
     delay_ms: DurationMs = 0
+    inherited: _Inherited = ()
+    """See ``CreateScheduleArgs.inherited``."""
     declarer: Declarer = Declarer()
     existing_only: bool = False
     """If true, do not create or change the schedule.

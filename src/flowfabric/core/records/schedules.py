@@ -5,16 +5,20 @@ from __future__ import annotations
 import hashlib
 
 import msgspec
+from msgspec.structs import replace
 
-from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.ids import hyphenate
 from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
     partition_index,
 )
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import ScheduledRun, ScheduleOmission, ScheduleTiming
+from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.overrides import Settings
+from flowfabric.util.constants import DEFAULT_LANE
 
 
 class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -88,10 +92,32 @@ class ScheduleTemplate(Record):
     name: str
     submission: CreateExecutionArgs
     delay_ms: int = 0
+    inherited: tuple[str, ...] = ()
+    """The parts of the submission that follow the handler's declaration; see ``CreateScheduleArgs``.
+
+    Their stored values apply only while the kind has no declaration. Empty in store formats 1 to 3, and for a
+    handler's own schedule, which its workers keep current.
+    """
 
     @property
     def identity(self) -> str:
         return schedule_identity(self.namespace, self.name)
+
+    @property
+    def given_submission(self) -> CreateExecutionArgs:
+        """The submission without its inherited parts, which are left to the handler's declaration."""
+        submission, parts = self.submission, set(self.submission.declared_parts)
+        if "lane_id" in self.inherited:
+            submission, parts = replace(submission, lane_id=DEFAULT_LANE), parts | {DeclaredPart.LANE}
+        if "priority" in self.inherited:
+            submission, parts = replace(submission, priority=0), parts | {DeclaredPart.PRIORITY}
+        unset = {name: None for name in SUBMISSION_TIME_FIELDS if name in self.inherited}
+        policy = replace(submission.policy or ExecutionPolicy(), **unset)
+        return replace(
+            submission,
+            policy=None if policy == ExecutionPolicy() else policy,
+            declared_parts=tuple(sorted(parts)),
+        )
 
 
 def schedule_identity(namespace: str, name: str) -> str:

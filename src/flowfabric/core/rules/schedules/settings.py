@@ -30,7 +30,6 @@ from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.schedules.manage import (
     CHANGED,
     UNCHANGED,
-    ScheduleCommand,
     find_schedule,
     get_schedule,
     log_schedule_action,
@@ -61,10 +60,10 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
         ScheduleConflict: the schedule exists with a different definition.
         BudgetNotFound, QuotaPolicyNotFound: the submission refers to a missing budget or quota policy.
     """
-    existing, template = find_schedule(work, args), _template(args, args.submission, args.delay_ms)
+    existing, template = find_schedule(work, args), _template(args, args.submission)
     values = _values(args.timing)
     if existing is not None and not existing.ended:
-        if not _is_declared_as(work, existing, values, template):
+        if not _is_repeated(work, existing, values, args, args.submission):
             raise _conflict(existing)
         return UNCHANGED
     if args.existing_only:
@@ -99,7 +98,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     if args.timing is None or args.submission is None:
         template, values, digest = None, before.declared, overrides.ABSENT
     else:
-        template, values = _template(args, args.submission, args.delay_ms), _values(args.timing)
+        template, values = _template(args, args.submission), _values(args.timing)
         digest = overrides.digest_of(values, _comparable(template))
     # A declaration from a higher handler version always counts as newer, so ignore the declaration history of
     # the lower version.
@@ -154,8 +153,7 @@ def _result_if_ignored(
     if args.existing_only:
         if existing is None or existing.ended or args.timing is None or args.submission is None:
             raise creation_denied("schedule", args.name)
-        template = _template(args, args.submission, args.delay_ms)
-        is_same = _is_declared_as(work, existing, _values(args.timing), template)
+        is_same = _is_repeated(work, existing, _values(args.timing), args, args.submission)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
     if existing is None:
         # Store nothing if the worker is only renewing its declaration. Also store nothing for a version 1
@@ -267,7 +265,9 @@ def _timing(values: dict[str, SettingValue]) -> ScheduleTiming:
     )
 
 
-def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
+def _template(
+    args: CreateScheduleArgs | DeclareScheduleArgs, submission: CreateExecutionArgs
+) -> ScheduleTemplate:
     """Build a schedule's submission template, without the fields that vary between identical requests."""
     # A handler's declared signals change with its code, so each run takes them from the current declaration.
     policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
@@ -285,8 +285,36 @@ def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: 
         submitted_by=None,
     )
     return ScheduleTemplate(
-        namespace=args.namespace, name=args.name, submission=submission, delay_ms=delay_ms
+        namespace=args.namespace,
+        name=args.name,
+        submission=submission,
+        delay_ms=args.delay_ms,
+        inherited=args.inherited,
     )
+
+
+def _is_repeated(
+    work: Work,
+    schedule: Schedule,
+    values: dict[str, SettingValue],
+    args: CreateScheduleArgs | DeclareScheduleArgs,
+    submission: CreateExecutionArgs,
+) -> bool:
+    """Return whether a request repeats the schedule's definition, whatever the handler's options are."""
+    stored, template = template_of(work, schedule), _template(args, submission)
+    if stored.inherited and stored.inherited == template.inherited:
+        is_same = _comparable(_as_given(stored)) == _comparable(_as_given(template))
+        if is_same and _settings_of(schedule).declared == values:
+            return True
+    return _is_declared_as(work, schedule, values, replace(template, inherited=stored.inherited))
+
+
+def _as_given(template: ScheduleTemplate) -> ScheduleTemplate:
+    """Return a template without the values that its creator took from the handler."""
+    submission = replace(template.given_submission, declared_parts=())
+    if submission.is_handler_lock:
+        submission = replace(submission, lock=None, is_handler_lock=False)
+    return replace(template, submission=submission)
 
 
 def _is_declared_as(

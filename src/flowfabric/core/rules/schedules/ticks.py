@@ -31,7 +31,7 @@ from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
-from flowfabric.core.rules.declarations import as_scheduled, with_declaration
+from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
@@ -225,8 +225,15 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
         return submit_run(
             work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
         )
+    submission = template.submission
+    declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
+    if declarations and template.inherited:
+        submission = template.given_submission
+        # A lock that the handler computes from the input cannot be taken from its declaration.
+        if submission.is_handler_lock and not declarations[0].computes_lock:
+            submission = replace(submission, lock=None, is_handler_lock=False)
     submission = replace(
-        template.submission,
+        submission,
         execution_id=run.execution_id,
         tags=template.submission.tags | tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
@@ -236,6 +243,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     # policies from the schedule's own namespace.
     require_budgets_and_quota(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
+    schedule.lane_id = submission.lane_id
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run
 
