@@ -742,7 +742,14 @@ class FlowFabric(HandlerRegistry):
         if isinstance(handler, str):
             handler = self.handlers.get(handler, handler)
         creation = await schedule_creation(
-            self.engine, self.namespace, name, when, handler=handler, value=value, options=options
+            self.engine,
+            self.namespace,
+            name,
+            when,
+            handler=handler,
+            value=value,
+            options=options,
+            carried=self._carried,
         )
         await self._declarations.create(self.engine, creation)
         return self.schedule(name)

@@ -1,5 +1,7 @@
 """The writes of ticks and declarations, and schedules under a clock that is set back."""
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.schedules import (
     DeclareScheduleArgs,
     DescribeScheduleArgs,
@@ -59,3 +61,11 @@ async def test_another_namespace_cannot_prevent_a_run_by_taking_its_id():
         [run] = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
         assert run.scheduled_at == foreseen.scheduled_at
         assert (await bed.execution(run.execution_id)).namespace == NAMED["namespace"]
+
+
+async def test_a_template_of_an_earlier_release_is_no_conflict(beds):
+    bed, _ = beds
+    old = scheduling(bed)
+    await bed.execute(old)
+    submission = replace(old.submission, tags={"app.tenant": "acme"}, carried_tags=("app.tenant",))
+    assert not (await bed.execute(replace(old, submission=submission, inherited=("lane_id",)))).changed

@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from flowfabric import Carried, Depends, Every, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
-from flowfabric.errors import IdempotencyConflict, InvalidInput
+from flowfabric.errors import IdempotencyConflict, InvalidInput, ScheduleConflict
 from flowfabric.testing import simulate
 from tests.simulations import everywhere
 from tests.worker import carrying
@@ -122,10 +122,22 @@ async def test_a_transaction_carries_values(tmp_path):
             assert await run.result(timeout=30) == "acme"
 
 
-async def test_a_schedule_carries_nothing(ff, sim):
+async def test_a_schedule_carries_the_values_of_its_creation(ff, sim):
     with setting(tenant, "acme"):
         schedule = await ff.create_schedule("hourly", Every(3_600), "current")
-        assert await (await schedule.trigger()).result() == UNSET
+    with setting(tenant, "other"):
+        assert await (await schedule.trigger()).result() == "acme"
+        with pytest.raises(ScheduleConflict):
+            await ff.create_schedule("hourly", Every(3_600), "current")
+
+
+async def test_a_schedule_keeps_the_first_value_of_an_uncompared_variable():
+    async with FlowFabric("memory://", carry={"app.request": Carried(tenant, compared=False)}) as ff:
+        for value in ("first", "second"):
+            with setting(tenant, value):
+                schedule = await ff.create_schedule("hourly", Every(3_600), "current")
+        await schedule.trigger()
+        assert await ff.runs(tags={"app.request": "first"}).count() == 1
 
 
 async def test_without_the_tag_the_variable_is_neither_the_workers_nor_the_previous_runs(ff):

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric.client.cron import required_instant_ms, timing_of
 from flowfabric.client.run_calls import Sender, send
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine, Clock
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.carried import CarriedVariables
 
 R = TypeVar("R")
 
@@ -246,6 +248,7 @@ async def schedule_creation(
     handler: Handler[..., Any] | str,
     value: Any,
     options: SubmitOptions,
+    carried: CarriedVariables | None = None,
 ) -> CreateScheduleArgs:
     """Return the command that creates a schedule. The scheduled runs do not join the creator's trace.
 
@@ -261,8 +264,13 @@ async def schedule_creation(
     if isinstance(delay := options.get("delay"), datetime):
         raise refusal("delay", delay, "seconds or a timedelta: a schedule submits many executions")
     require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")
-    [submission] = await Submissions({}, namespace).creations(
-        clock, handler, [value], {**options, "delay": None}
+    submissions = Submissions({}, namespace, variables=carried)
+    [submission] = await submissions.creations(clock, handler, [value], {**options, "delay": None})
+    from_context = sorted(submission.tags.keys() - (options.get("tags") or {}).keys())
+    submission = replace(
+        submission,
+        carried_tags=tuple(from_context),
+        uncompared_tags=tuple(tag for tag in from_context if tag in submission.uncompared_tags),
     )
     return CreateScheduleArgs(
         namespace=namespace,

@@ -306,6 +306,10 @@ def _is_repeated(
         is_same = _comparable(_as_given(stored)) == _comparable(_as_given(template))
         if is_same and _settings_of(schedule).declared == values:
             return True
+    if not stored.inherited:
+        # An earlier release stored the template, without the values of carried variables.
+        tags = {tag: value for tag, value in submission.tags.items() if tag not in submission.carried_tags}
+        template = _template(args, replace(submission, tags=tags))
     return _is_declared_as(work, schedule, values, replace(template, inherited=stored.inherited))
 
 
@@ -336,7 +340,10 @@ def _is_declared_as(
 
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
-    """Return a template with a coded input replaced by its digest, because its bytes may differ each time."""
+    """Return a template without what may differ each time: uncompared tags, and a coded input's bytes."""
+    if uncompared := template.submission.uncompared_tags:
+        tags = {tag: value for tag, value in template.submission.tags.items() if tag not in uncompared}
+        template = replace(template, submission=replace(template.submission, tags=tags, uncompared_tags=()))
     header = coded_header(template.submission.input_payload, template.submission.payload_encoding)
     if header is None or not header.digest:
         return template
