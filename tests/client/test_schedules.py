@@ -333,3 +333,13 @@ async def test_omitted_options_follow_the_handler_and_given_options_stay(ff, sim
     for _ in range(2):
         await (await follows.trigger()).result()
     assert sim.now - before < HOUR / 2
+
+
+async def test_a_backfill_runs_the_times_of_a_deleted_schedule_again_once_they_have_ended(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(HOUR), "sweep", 0.5)
+    await sim.advance(2.25 * HOUR)
+    await schedule.delete()
+    await ff.create_schedule("s", Every(HOUR), "sweep")
+    assert await schedule.backfill(START + HOUR, sim.now) == 2
+    await sim.advance(HOUR / 2)
+    assert begun == [(1, 1), (2, 2), (1, 2.25), (2, 2.5)]

@@ -186,20 +186,29 @@ def _submit_queued(
     for at in page:
         if running and not overlaps:
             break
-        times = times[1:]
         # The same scheduled time can be queued twice if the clock was set back.
         if has_run(schedule.served, at):
+            times = times[1:]
             continue
+        # A deleted schedule of the same name may still have an open run for this time.
+        earlier = None if overlaps else work.read_new(Execution, _execution_id(schedule, at))
+        if earlier is not None and _is_open_run_of(schedule, earlier):
+            running = (earlier.execution_id,)
+            break
+        times = times[1:]
         try:
             run = submit_run(work, schedule, at)
         except (errors.LaneClosed, errors.NotFound, errors.InvalidInput, errors.Contention) as refusal:
             omit(work, schedule, SKIPPED, (at,), str(refusal))
             continue
         schedule.served = with_run(schedule.timing, schedule.served, at)
-        # The run may have ended already, if a deleted schedule of the same name submitted it.
-        if not is_terminal(work.execution(run.execution_id)):
-            running = (*running, run.execution_id)[-HISTORY:]
+        running = (*running, run.execution_id)[-HISTORY:]
     return RunQueue(times, running), len(times) if overlaps or not running else 0
+
+
+def _is_open_run_of(schedule: Schedule, execution: Execution) -> bool:
+    is_own = (execution.namespace, execution.schedule) == (schedule.namespace, schedule.name)
+    return is_own and not is_terminal(execution)
 
 
 def triggered_id(work: Work, schedule: Schedule) -> str:
@@ -220,8 +229,9 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
     existing = work.read_new(Execution, run.execution_id)
-    # The execution id is predictable, so another namespace may have taken it. Use a random id in that case.
-    if existing is not None and existing.namespace != schedule.namespace:
+    # The execution id is predictable, so another namespace or a deleted schedule of the same name may have
+    # taken it. Use a random id in that case.
+    if existing is not None:
         return submit_run(
             work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
         )
