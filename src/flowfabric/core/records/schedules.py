@@ -69,6 +69,14 @@ class Schedule(Record):
     """
 
     @property
+    def is_deleted(self) -> bool:
+        """Whether the record only lists the open runs of a deleted schedule, for a successor's ``overlap``.
+
+        The record is removed when the last of these runs ends.
+        """
+        return self.ended and not self.version
+
+    @property
     def overrides(self) -> tuple[Override, ...]:
         """The operator overrides of the schedule's timing."""
         return () if self.settings is None else self.settings.overrides

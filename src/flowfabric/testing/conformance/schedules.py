@@ -7,6 +7,7 @@ from typing import Any
 
 from flowfabric.contracts.schedules import (
     CreateScheduleArgs,
+    DeleteScheduleArgs,
     DescribeScheduleArgs,
     ListSchedulesArgs,
     Overlap,
@@ -15,7 +16,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.indexes import CREATED
-from flowfabric.core.records import schedule_identity
+from flowfabric.core.records import Schedule, schedule_identity
 from flowfabric.engine.engine import Engine
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.lanes import OpenStore
@@ -56,6 +57,19 @@ class ScheduleConformance(StoreSuite):
         await bed.settle()
         info = await bed.execute(DescribeScheduleArgs(**NAMED))
         assert (info.runs[0].scheduled_at, info.queued) == (first.scheduled_at + PERIOD_MS, 1)
+
+    async def test_the_open_run_of_a_deleted_schedule_overlaps_with_its_successor(self, bed: Bed) -> None:
+        await bed.execute(scheduling(bed))
+        run = await bed.execute(TriggerScheduleArgs(**NAMED))
+        await bed.execute(DeleteScheduleArgs(**NAMED))
+        assert not (await bed.execute(DeleteScheduleArgs(**NAMED))).changed
+        await bed.execute(scheduling(bed))
+        await bed.advance(PERIOD_MS)
+        info = await bed.execute(DescribeScheduleArgs(**NAMED))
+        assert (info.runs, info.skipped) == ((), 1)
+        await bed.execute(DeleteScheduleArgs(**NAMED))
+        await bed.complete(await bed.claim(run.execution_id))
+        assert await bed.find(Schedule, schedule_identity(**NAMED)) is None
 
     async def test_a_repeated_trigger_submits_nothing_more(self, bed: Bed) -> None:
         await bed.execute(scheduling(bed))

@@ -163,7 +163,13 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
     schedule = find_schedule(work, args)
     if schedule is None:
         return UNCHANGED
-    work.remove(schedule)
+    queue, backfill = (RunQueue((), still_running(work, one)) for one in (schedule.queue, schedule.backfill))
+    if queue.running or backfill.running:
+        work.add(
+            Schedule(namespace=args.namespace, name=args.name, ended=True, queue=queue, backfill=backfill)
+        )
+    else:
+        work.remove(schedule)
     if (template := work.read(ScheduleTemplate, schedule.identity)) is not None:
         work.remove(template)
     log_schedule_action(work, "schedule_deleted", args, reason=args.reason)
@@ -193,7 +199,14 @@ def schedule_info(schedule: Schedule) -> ScheduleInfo:
 def find_schedule(work: Work, args: ScheduleCommand) -> Schedule | None:
     """Return the schedule, even if it has ended, or None if it does not exist."""
     work.require_namespace(args.namespace)
-    return work.read(Schedule, schedule_identity(args.namespace, args.name))
+    schedule = work.read(Schedule, schedule_identity(args.namespace, args.name))
+    return None if schedule is None or schedule.is_deleted else schedule
+
+
+def new_schedule(work: Work, args: ScheduleCommand) -> Schedule:
+    """Return the record for a schedule that does not exist. It lists a deleted schedule's open runs."""
+    deleted = work.read(Schedule, schedule_identity(args.namespace, args.name))
+    return deleted or Schedule(namespace=args.namespace, name=args.name, ended=True)
 
 
 def get_schedule(work: Work, args: ScheduleCommand) -> Schedule:

@@ -33,6 +33,7 @@ from flowfabric.core.rules.schedules.manage import (
     find_schedule,
     get_schedule,
     log_schedule_action,
+    new_schedule,
     schedule_subject,
 )
 from flowfabric.core.rules.schedules.ticks import queue_all_due_times, stop, template_of, tick
@@ -69,7 +70,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     if args.existing_only:
         raise creation_denied("schedule", args.name)
     require_budgets_and_quota(work, with_declaration(work, template.submission).policy, args.namespace)
-    schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
+    schedule = work.edit(existing or new_schedule(work, args))
     schedule.version = 0
     _apply(
         work,
@@ -93,7 +94,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     existing, version = find_schedule(work, args), args.version if args.by_handler else 0
     if (result := _result_if_ignored(work, args, existing)) is not None:
         return result
-    schedule = existing or Schedule(namespace=args.namespace, name=args.name, ended=True)
+    schedule = existing or new_schedule(work, args)
     before = _settings_of(schedule)
     if args.timing is None or args.submission is None:
         template, values, digest = None, before.declared, overrides.ABSENT

@@ -46,6 +46,7 @@ from flowfabric.core.rules.shared.locks import (
 )
 from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
+from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
 if TYPE_CHECKING:
@@ -146,10 +147,17 @@ def queue_status_message(work: Work, execution: Execution, cause: str) -> None:
 
 
 def _wake_schedule(work: Work, execution: Execution) -> None:
-    """Make the execution's schedule tick now if a queued run is waiting for this execution to end."""
+    """Make the execution's schedule tick now if a queued run is waiting for this execution to end.
+
+    A deleted schedule's record is removed with the end of its last open run.
+    """
     name = execution.schedule
     schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
-    if schedule is not None and any(
+    if schedule is not None and schedule.is_deleted:
+        others = {*schedule.queue.running, *schedule.backfill.running} - {execution.execution_id}
+        if all(other is None or is_terminal(other) for other in work.read_all(Execution, sorted(others))):
+            work.remove(schedule)
+    elif schedule is not None and any(
         queue.times and execution.execution_id in queue.running
         for queue in (schedule.queue, schedule.backfill)
     ):
