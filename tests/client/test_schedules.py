@@ -343,3 +343,12 @@ async def test_a_backfill_runs_the_times_of_a_deleted_schedule_again_once_they_h
     assert await schedule.backfill(START + HOUR, sim.now) == 2
     await sim.advance(HOUR / 2)
     assert begun == [(1, 1), (2, 2), (1, 2.25), (2, 2.5)]
+
+
+@pytest.mark.parametrize(("hours", "cancelled"), [(0.25, 0), (99, 3)])
+async def test_cancel_skips_no_missed_time_and_gives_each_a_full_period(ff, sim, begun, hours, cancelled):
+    await ff.create_schedule("s", Every(HOUR, overlap="cancel", catch_up="all"), "sweep", hours)
+    await sim.outage(4.6 * HOUR)
+    await sim.advance(6 * HOUR)
+    assert [at for at, _ in begun][:4] == [1, 2, 3, 4]
+    assert await ff.runs(state="cancelled").count() == cancelled

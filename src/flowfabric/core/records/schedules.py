@@ -58,6 +58,10 @@ class Schedule(Record):
     backfill: RunQueue = RunQueue()
     served: tuple[tuple[int, int], ...] = ()
     """The ranges of scheduled times that have run. See ``core.cron.Spans``."""
+    caught_up_to: int | None = None
+    """The last missed time that ``catch_up="all"`` has queued."""
+    spared_id: str = ""
+    """The run for a missed time that ``overlap="cancel"`` has spared once."""
     missed: int = 0
     skipped: int = 0
     runs: tuple[ScheduledRun, ...] = ()

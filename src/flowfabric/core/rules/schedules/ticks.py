@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -124,20 +125,37 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     if lacks_worker and timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
         waiting, kept = waiting + new, CAUGHT_UP[CatchUp.ALL]
         omit(work, schedule, MISSED, waiting[:-kept], NO_WORKER)
-        schedule.queue = RunQueue(waiting[-kept:], running)
+        schedule.queue, schedule.caught_up_to = RunQueue(waiting[-kept:], running), new[-1]
         return
     if timing.overlap is Overlap.SKIP and (running or waiting) and not (late and catches_up_all):
         omit(work, schedule, SKIPPED, new, "the run before had not ended")
         return
     if timing.overlap is Overlap.CANCEL:
-        for execution_id in running:
-            reason = f"schedule {schedule.name!r} has begun its next run"
-            cancel(work, work.edit(work.execution(execution_id)), reason, "schedule")
-        omit(work, schedule, SKIPPED, waiting, "a later time took its place")
-        waiting = ()
+        waiting = _cancel_previous(work, schedule, running)
+    if catches_up_all and late:
+        schedule.caught_up_to = times[late - 1]
     waiting += new
     omit(work, schedule, SKIPPED, waiting[QUEUE_MAX:], f"{QUEUE_MAX} times were queued already")
     schedule.queue = RunQueue(waiting[:QUEUE_MAX], running)
+
+
+def _cancel_previous(work: Work, schedule: Schedule, running: Sequence[str]) -> tuple[int, ...]:
+    """Cancel the open runs and skip the queued times. Return the missed times, which stay queued.
+
+    A run for a missed time may have begun just now, so it is spared once and gets a full period.
+    """
+    last_missed = schedule.caught_up_to if schedule.timing.catch_up is CatchUp.ALL else None
+    for execution in map(work.execution, running):
+        at = round(datetime.fromisoformat(execution.tags[SCHEDULED_AT_TAG]).timestamp() * 1_000)
+        if last_missed is not None and at <= last_missed and schedule.spared_id not in running:
+            schedule.spared_id = execution.execution_id
+            continue
+        reason = f"schedule {schedule.name!r} has begun its next run"
+        cancel(work, work.edit(execution), reason, "schedule")
+    waiting = schedule.queue.times
+    missed = 0 if last_missed is None else bisect_right(waiting, last_missed)
+    omit(work, schedule, SKIPPED, waiting[missed:], "a later time took its place")
+    return waiting[:missed]
 
 
 def queue_all_due_times(work: Work, schedule: Schedule) -> None:
