@@ -352,3 +352,23 @@ async def test_cancel_skips_no_missed_time_and_gives_each_a_full_period(ff, sim,
     await sim.advance(6 * HOUR)
     assert [at for at, _ in begun][:4] == [1, 2, 3, 4]
     assert await ff.runs(state="cancelled").count() == cancelled
+
+
+async def test_a_backfill_after_a_change_runs_exactly_the_times_that_have_not_run(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(2 * HOUR), "sweep")
+    await sim.advance(6.25 * HOUR)
+    counts = []
+    for when in (Cron("0 * * * *"), Every(HOUR), Every(2 * HOUR)):
+        await schedule.change(when)
+        counts.append(await schedule.backfill(START + HOUR, sim.now))
+        await sim.settle()
+    assert (counts, [at for at, _ in begun]) == ([3, 0, 0], [2, 4, 6, 1, 3, 5])
+
+
+async def test_no_time_runs_again_after_more_changes_than_are_kept_apart(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Cron("0 * * * *"), "sweep")
+    for minute in range(1, 20):
+        await sim.advance(HOUR)
+        await schedule.change(Cron(f"{minute} * * * *"))
+    await schedule.change(Cron("0 * * * *"))
+    assert await schedule.backfill(START + HOUR, START + 1.5 * HOUR) == 0

@@ -28,6 +28,13 @@ class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     running: tuple[str, ...] = ()
 
 
+class ServedTimes(msgspec.Struct, frozen=True, gc=False):
+    """The times of one timing that have run. See ``core.cron.Spans``."""
+
+    timing: ScheduleTiming
+    spans: tuple[tuple[int, int], ...]
+
+
 class Schedule(Record):
     """A schedule's timing and progress.
 
@@ -57,7 +64,12 @@ class Schedule(Record):
     queue: RunQueue = RunQueue()
     backfill: RunQueue = RunQueue()
     served: tuple[tuple[int, int], ...] = ()
-    """The ranges of scheduled times that have run. See ``core.cron.Spans``."""
+    """The ranges that have run under an unknown timing, so that every time in them counts as having run.
+
+    They come from store formats 1 to 3, or from timings that ``served_by_timing`` has no room for.
+    """
+    served_by_timing: tuple[ServedTimes, ...] = ()
+    """The ranges that have run under each timing, most recently used first."""
     caught_up_to: int | None = None
     """The last missed time that ``catch_up="all"`` has queued."""
     spared_id: str = ""

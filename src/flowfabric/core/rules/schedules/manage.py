@@ -18,7 +18,7 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
-from flowfabric.core.cron import time_after, times_after, times_not_run
+from flowfabric.core.cron import time_after, times_after
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     Execution,
@@ -30,6 +30,7 @@ from flowfabric.core.records import (
     schedule_identity,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.schedules.served import unserved_times
 from flowfabric.core.rules.schedules.ticks import (
     HISTORY,
     QUEUE_MAX,
@@ -130,7 +131,7 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
     end = min(args.end, work.now + 1, schedule.next_at or args.end)
     queued = {*schedule.queue.times, *schedule.backfill.times}
     room = QUEUE_MAX - len(schedule.backfill.times)
-    candidates = times_not_run(schedule.timing, schedule.served, args.start, end)
+    candidates = unserved_times(schedule, args.start, end)
     new = tuple(islice((at for at in candidates if at not in queued), room + 1))
     if len(new) > room:
         raise errors.InvalidInput(

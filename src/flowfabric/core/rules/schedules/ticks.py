@@ -27,13 +27,14 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
 )
 from flowfabric.core.commands import TickScheduleArgs
-from flowfabric.core.cron import has_run, local_time, time_after, times_between, with_run
+from flowfabric.core.cron import local_time, time_after, times_between
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.schedules.served import is_served, mark_served
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
@@ -111,7 +112,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     if lost and len(times) == TIMES_PER_TICK:
         due = lost
     schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
-    new = tuple(at for at in times[lost:due] if not has_run(schedule.served, at))
+    new = tuple(at for at in times[lost:due] if not is_served(schedule, at))
     if not new:
         return
 
@@ -205,7 +206,7 @@ def _submit_queued(
         if running and not overlaps:
             break
         # The same scheduled time can be queued twice if the clock was set back.
-        if has_run(schedule.served, at):
+        if is_served(schedule, at):
             times = times[1:]
             continue
         # A deleted schedule of the same name may still have an open run for this time.
@@ -219,7 +220,7 @@ def _submit_queued(
         except (errors.LaneClosed, errors.NotFound, errors.InvalidInput, errors.Contention) as refusal:
             omit(work, schedule, SKIPPED, (at,), str(refusal))
             continue
-        schedule.served = with_run(schedule.timing, schedule.served, at)
+        mark_served(schedule, at)
         running = (*running, run.execution_id)[-HISTORY:]
     return RunQueue(times, running), len(times) if overlaps or not running else 0
 
