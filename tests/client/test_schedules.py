@@ -1,7 +1,7 @@
 """Schedules as programs use them. Times are hours since the start of the simulation."""
 
 import asyncio
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -372,3 +372,18 @@ async def test_no_time_runs_again_after_more_changes_than_are_kept_apart(ff, sim
         await schedule.change(Cron(f"{minute} * * * *"))
     await schedule.change(Cron("0 * * * *"))
     assert await schedule.backfill(START + HOUR, START + 1.5 * HOUR) == 0
+
+
+@pytest.mark.parametrize(("expression", "period"), [("0 0 * * *", 24 * HOUR), ("0 * * * *", HOUR)])
+@pytest.mark.parametrize("day", ["2027-03-27", "2027-10-30"])
+async def test_subtracting_the_period_gives_the_previous_time_when_clocks_change(expression, period, day):
+    ff, times = FlowFabric(), []
+
+    @ff.handler(schedule=Cron(expression, tz="Europe/Paris"))
+    async def report(task: Task) -> None:
+        times.append(task.scheduled_at)
+
+    async with simulate(ff, now=datetime.fromisoformat(f"{day}T21:30Z")) as sim:
+        await sim.advance(5 * period)
+    assert len(times) >= 5
+    assert [(at - period).timestamp() for at in times[1:]] == [at.timestamp() for at in times[:-1]]

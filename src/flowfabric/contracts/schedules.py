@@ -31,6 +31,8 @@ SCHEDULE_TAG: Final = "flowfabric.schedule"
 """The tag that holds the name of the schedule that submitted an execution."""
 SCHEDULED_AT_TAG: Final = "flowfabric.scheduled_at"
 """The tag that holds an execution's scheduled time, in ISO 8601 in the schedule's time zone."""
+SCHEDULED_ZONE_TAG: Final = "flowfabric.scheduled_zone"
+"""The tag that holds the time zone of a scheduled time, if its schedule names wall-clock times."""
 
 TIMING_OPTIONS: Final = ("tz", "overlap", "catch_up", "jitter_ms")
 
@@ -82,6 +84,11 @@ class ScheduleTiming(Value):
     def warning(self) -> str:
         """A warning about a valid cron expression that is probably a mistake; empty if there is none."""
         return cron_warning(self.cron)
+
+    @property
+    def is_wall_clock(self) -> bool:
+        """Whether the times are times of day, as opposed to following elapsed time when the clocks change."""
+        return bool(self.cron) and not any(field.startswith("*") for field in cron_fields(self.cron)[:2])
 
     @property
     def zone(self) -> tzinfo:

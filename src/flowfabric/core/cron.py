@@ -9,11 +9,10 @@ from itertools import count, islice, takewhile
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from flowfabric.contracts.cron import cron_fields
+from flowfabric.contracts.schedules import SCHEDULED_AT_TAG, SCHEDULED_ZONE_TAG, ScheduleTiming
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from flowfabric.contracts.schedules import ScheduleTiming
+    from collections.abc import Iterator, Mapping, Sequence
 
 Spans: TypeAlias = tuple[tuple[int, int], ...]
 """The scheduled times that have already run, as sorted ``(first, last)`` ranges.
@@ -42,7 +41,7 @@ def _cron_times(timing: ScheduleTiming, after: int) -> Iterator[int]:
 
     fields, zone = cron_fields(timing.cron), timing.zone
     start = datetime.fromtimestamp(after // 1_000, zone)
-    if zone is UTC or not (fields[0].startswith("*") or fields[1].startswith("*")):
+    if zone is UTC or timing.is_wall_clock:
         for moment in CronSim(" ".join(fields), start):
             yield round(moment.timestamp()) * 1_000
         return
@@ -88,6 +87,18 @@ def local_time(timing: ScheduleTiming, at: int) -> datetime:
     """
     moment = datetime.fromtimestamp(at / 1_000, timing.zone)
     return moment.astimezone(timezone(moment.utcoffset() or timedelta()))
+
+
+def scheduled_time(tags: Mapping[str, str]) -> datetime | None:
+    """Return the scheduled time in an execution's tags, or None if there is none.
+
+    A wall-clock time has its zone, so that subtracting a day gives the same time of day. Any other time has a
+    fixed UTC offset, so that subtracting an hour gives 60 minutes.
+    """
+    if (text := tags.get(SCHEDULED_AT_TAG)) is None:
+        return None
+    moment, zone = datetime.fromisoformat(text), tags.get(SCHEDULED_ZONE_TAG)
+    return moment if zone is None else moment.astimezone(ScheduleTiming(tz=zone).zone)
 
 
 def has_run(spans: Spans, at: int) -> bool:

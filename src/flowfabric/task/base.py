@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
+from flowfabric.core.cron import scheduled_time
 from flowfabric.handlers.signatures import TaskParameter
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.runtime import Runtime
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import datetime
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
@@ -88,8 +88,7 @@ class TaskBase(TaskParameter):
 
         The value is None if the execution was not submitted by a schedule.
         """
-        text = self.tags.get(SCHEDULED_AT_TAG)
-        return None if text is None else datetime.fromisoformat(text)
+        return scheduled_time(self.tags)
 
     @property
     def notes(self) -> dict[str, Any]:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from flowfabric.contracts.schedules import SCHEDULED_AT_TAG
+from flowfabric.core.cron import scheduled_time
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT
 from flowfabric.errors import InvalidInput
 from flowfabric.task.task import Task
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from flowfabric.contracts.leases import ClaimedWork
 
 
@@ -28,9 +29,12 @@ class ProviderTask:
         self.attempt, self.resumed = claim.attempt_index, claim.resumed
         self.idempotency_key = claim.idempotency_key
         self.fence = claim.lease_id, claim.lease_epoch, claim.attempt_id
-        scheduled_at = claim.tags.get(SCHEDULED_AT_TAG)
-        self.scheduled_at = None if scheduled_at is None else datetime.fromisoformat(scheduled_at)
         self.notes = msgspec.json.decode(claim.notes or EMPTY_DOCUMENT, type=dict[str, Any])
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """See ``Task.scheduled_at``."""
+        return scheduled_time(self.tags)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_") or not hasattr(Task, name):

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.ids import hyphenate, partition_of
-from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.schedules import (
     SCHEDULE_TAG,
     SCHEDULED_AT_TAG,
+    SCHEDULED_ZONE_TAG,
     CatchUp,
     Overlap,
     ScheduledRun,
@@ -247,6 +248,9 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     template = template_of(work, schedule)
     run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
+    tags = template.submission.tags | tags
+    if schedule.timing.is_wall_clock and schedule.timing.tz != "UTC" and len(tags) < TAGS_MAX:
+        tags[SCHEDULED_ZONE_TAG] = schedule.timing.tz
     existing = work.read_new(Execution, run.execution_id)
     # The execution id is predictable, so another namespace or a deleted schedule of the same name may have
     # taken it. Use a random id in that case.
@@ -264,7 +268,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     submission = replace(
         submission,
         execution_id=run.execution_id,
-        tags=template.submission.tags | tags,
+        tags=tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
     submission = with_declaration(work, as_scheduled(submission))
