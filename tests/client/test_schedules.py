@@ -387,3 +387,17 @@ async def test_subtracting_the_period_gives_the_previous_time_when_clocks_change
         await sim.advance(5 * period)
     assert len(times) >= 5
     assert [(at - period).timestamp() for at in times[1:]] == [at.timestamp() for at in times[:-1]]
+
+
+@on("memory", "http")
+async def test_a_schedule_that_moves_from_its_handler_to_on_start_continues(ff, sim):
+    new = release(None)
+
+    @new.on_start
+    async def declare():
+        await new.create_schedule("nightly", Every(HOUR), "nightly")
+
+    await sim.deploy(release(Every(HOUR)))
+    await sim.deploy(new)
+    await sim.advance(2 * HOUR)
+    assert await ff.runs(schedule="nightly").count() == 2

@@ -112,12 +112,11 @@ class Renewals:
                     if kind not in self._of_handlers:
                         declaration = await schedule_declaration(engine, namespace, handler)
                         self._of_handlers[kind] = replace(declaration, declarer=self._first)
+                # Handlers come first: the end of a handler's schedule frees its name for one from `on_start`.
                 commands: list[Declaration] = [
-                    replace(command, declarer=self._renewal) for command in self._of_app
-                ]
-                commands += [
                     command for kind, command in self._of_handlers.items() if kind not in self._invalid
                 ]
+                commands += [replace(command, declarer=self._renewal) for command in self._of_app]
                 results = await engine.execute_many(commands, namespace=namespace) if commands else []
         except Exception as error:  # noqa: BLE001 - a failed declaration must not stop other work
             for kind, handler in self._handlers.items():
