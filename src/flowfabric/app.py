@@ -628,7 +628,7 @@ class FlowFabric(HandlerRegistry):
             reset_interval_ms=milliseconds(reset_every, "reset_every") or 0,
             **options,
         )
-        await self._declarations.create(self.engine, creation)
+        await self._declarations.create(self._sender(), ("budget.create", name), creation)
         return self.budget(name)
 
     def budget(self, name: str) -> Budget:
@@ -663,7 +663,7 @@ class FlowFabric(HandlerRegistry):
             max_requests=max_requests,
             max_concurrent=max_concurrent,
         )
-        await self._declarations.create(self.engine, creation)
+        await self._declarations.create(self._sender(), ("quota.create", name), creation)
         return self.quota(name)
 
     def quota(self, name: str) -> Quota:
@@ -751,7 +751,7 @@ class FlowFabric(HandlerRegistry):
             options=options,
             carried=self._carried,
         )
-        await self._declarations.create(self.engine, creation)
+        await self._declarations.create(self._sender(), ("schedule.create", name), creation)
         return self.schedule(name)
 
     def schedule(self, name: str) -> Schedule:
@@ -785,9 +785,11 @@ class FlowFabric(HandlerRegistry):
         await self._set_lane_state(lane, LaneState.ACTIVE, reason)
 
     async def _set_lane_state(self, lane: str, state: LaneState, reason: str) -> None:
-        await self.engine.execute(
-            SetLaneStateArgs(namespace=self.namespace, lane_id=lane, state=state, reason=reason)
-        )
+        command = SetLaneStateArgs(namespace=self.namespace, lane_id=lane, state=state, reason=reason)
+        await send(self._sender(), ("lane.set_state", lane, state), command)
+
+    def _sender(self) -> Sender:
+        return Sender(lambda: self.engine, self.namespace)
 
     async def run_worker(self, *, handle_signals: bool = False, **options: Any) -> None:
         """Run a worker in this process until the calling task is cancelled, or a limit is reached.

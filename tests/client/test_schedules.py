@@ -401,3 +401,69 @@ async def test_a_schedule_that_moves_from_its_handler_to_on_start_continues(ff, 
     await sim.deploy(new)
     await sim.advance(2 * HOUR)
     assert await ff.runs(schedule="nightly").count() == 2
+
+
+SETTINGS_CALLS = [
+    lambda app: app.create_budget("b", hard={"tokens": 100}),
+    lambda app: app.budget("b").report({"tokens": 1}),
+    lambda app: app.budget("b").release("{fp:1}:00000000-0000-4000-8000-000000000000"),
+    lambda app: app.budget("b").reset(),
+    lambda app: app.budget("b").change_limits(hard={"tokens": 5}),
+    lambda app: app.budget("b").remove_overrides(),
+    lambda app: app.create_quota("q", max_concurrent=1),
+    lambda app: app.quota("q").change_limits(max_concurrent=2),
+    lambda app: app.quota("q").remove_overrides(),
+    lambda app: app.pause_lane("other"),
+    lambda app: app.drain_lane("other"),
+    lambda app: app.disable_lane("other"),
+    lambda app: app.resume_lane("other"),
+    lambda app: app.create_schedule("s", Every(HOUR), "sweep"),
+    lambda app: app.schedule("s").delete(),
+]
+
+
+async def test_a_rerun_repeats_no_change_of_a_schedule_budget_quota_or_lane(ff, sim):
+    results = []
+
+    @ff.handler
+    async def configure(task: Task) -> None:
+        results.append([repr(await call(ff)) for call in SETTINGS_CALLS])
+        await task.sleep(HOUR)
+
+    run = await ff.submit(configure)
+    await sim.settle()
+    await ff.budget("b").report({"tokens": 7})
+    await ff.budget("b").change_limits(hard={"tokens": 50})
+    await ff.quota("q").change_limits(max_concurrent=9)
+    await ff.drain_lane("other")
+    await sim.crash()
+    await run.result()
+    status = await ff.budget("b").status()
+    assert (status.usage, status.hard_limits) == ({"tokens": 7}, {"tokens": 50})
+    assert ((await ff.quota("q").limits()).max_concurrent, await ff.schedules()) == (9, [])
+    assert results[1:] == results[:1]
+    with pytest.raises(errors.LaneClosed):
+        await ff.submit("sweep", lane="other")
+
+
+def test_a_plain_handler_journals_its_changes_of_schedules_budgets_quotas_and_lanes():
+    ff = sync.FlowFabric()
+
+    @ff.handler
+    def configure(task) -> None:
+        for call in SETTINGS_CALLS:
+            call(ff)
+        task.sleep(HOUR)
+
+    with simulate(ff, now=START) as sim:
+        run = ff.submit(configure)
+        sim.settle()
+        ff.budget("b").report({"tokens": 7})
+        ff.quota("q").change_limits(max_concurrent=9)
+        ff.drain_lane("other")
+        sim.crash()
+        run.result()
+        assert (ff.budget("b").status().usage, ff.quota("q").limits().max_concurrent) == ({"tokens": 7}, 9)
+        assert ff.schedules() == []
+        with pytest.raises(errors.LaneClosed):
+            ff.submit("sweep", lane="other")

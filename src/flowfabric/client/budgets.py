@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
 from flowfabric import errors
+from flowfabric.client.run_calls import Sender, journalled, send
 from flowfabric.contracts.budgets import (
     BudgetStatus,
     ChangeBudgetLimitsArgs,
@@ -37,6 +38,7 @@ from flowfabric.contracts.quotas import (
 from flowfabric.util.arguments import amounts, milliseconds, require
 
 if TYPE_CHECKING:
+    from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import EntryPoint
 
 Amounts: TypeAlias = Mapping[str, int]
@@ -45,6 +47,8 @@ W = TypeVar("W", bound=StrEnum)
 
 class Budget:
     """A handle to a budget, by name or id. Creating the handle does not query the store.
+
+    In a handler, the calls that change the budget are journalled, like the calls of a ``Run``.
 
     Attributes:
         name: the name or id that the handle was created with.
@@ -57,6 +61,7 @@ class Budget:
         self.budget_id = budget_id_of(namespace, name)
         self._engine = engine
         self._namespace = namespace
+        self._sender = _sender_of(engine, namespace)
 
     def __repr__(self) -> str:
         return f"<Budget {self.name!r} in {self._namespace!r}>"
@@ -81,26 +86,20 @@ class Budget:
         Returns:
             The outcome of the report. ``UsageHardBreach`` means that the usage was not counted.
         """
-        return await self._engine.execute(
-            ReportUsageAdminArgs(
-                budget_id=self.budget_id,
-                dimensions=tuple(amounts),
-                deltas=tuple(amounts.values()),
-                dedup_key=key,
-            ),
-            namespace=self._namespace,
+        report = ReportUsageAdminArgs(
+            budget_id=self.budget_id, dimensions=tuple(amounts), deltas=tuple(amounts.values()), dedup_key=key
         )
+        return await send(self._sender, ("budget.report", self.name), report)
 
     async def release(self, execution_id: str) -> dict[str, int]:
         """Subtract an execution's usage in the current period from the budget, and return the amounts."""
-        released = await self._engine.execute(
-            ReleaseBudgetArgs(budget_id=self.budget_id, execution_id=execution_id), namespace=self._namespace
-        )
+        release = ReleaseBudgetArgs(budget_id=self.budget_id, execution_id=execution_id)
+        released = await send(self._sender, ("budget.release", self.name, execution_id), release)
         return released.released if isinstance(released, SpendReleased) else {}
 
     async def reset(self) -> None:
         """Reset the budget's usage to zero now. The times of scheduled resets do not change."""
-        await self._engine.execute(ResetBudgetArgs(budget_id=self.budget_id), namespace=self._namespace)
+        await send(self._sender, ("budget.reset", self.name), ResetBudgetArgs(budget_id=self.budget_id))
 
     async def change_limits(
         self, *, hard: Amounts | None = None, soft: Amounts | None = None, reason: str = ""
@@ -113,8 +112,12 @@ class Budget:
             BudgetNotFound: the budget does not exist.
         """
         hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
-        change = limits_change(await self.status(), hard, soft, reason)
-        await self._engine.execute(change, namespace=self._namespace)
+
+        async def change(sender: Sender) -> None:
+            current = await sender.execute(GetBudgetStatusArgs(budget_id=self.budget_id))
+            await sender.execute(limits_change(current, hard, soft, reason))
+
+        await journalled(self._sender, ("budget.change_limits", self.name), change, None, (hard, soft))
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared limits, and return the removed overrides.
@@ -128,7 +131,7 @@ class Budget:
             InvalidInput: a setting is unknown.
         """
         command = RemoveBudgetOverridesArgs(budget_id=self.budget_id, settings=settings, reason=reason)
-        return (await self._engine.execute(command, namespace=self._namespace)).removed
+        return (await send(self._sender, ("budget.remove_overrides", self.name), command)).removed
 
 
 def budget_creation(
@@ -182,6 +185,11 @@ def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: s
     )
 
 
+def _sender_of(engine: EntryPoint, namespace: str) -> Sender:
+    # These calls only execute commands, which any entry point can do.
+    return Sender(lambda: cast("AnyEngine", engine), namespace)
+
+
 def _parse_choice(choices: type[W], field: str, word: str) -> W:
     if word not in tuple(choices):
         raise errors.InvalidInput(field=field, value=repr(word), rule=f"one of {', '.join(choices)}")
@@ -193,7 +201,10 @@ def _limits(dimensions: tuple[str, ...], limits: Amounts) -> tuple[int, ...]:
 
 
 class Quota:
-    """A handle to a quota policy, by name or id. Creating the handle does not query the store."""
+    """A handle to a quota policy, by name or id. Creating the handle does not query the store.
+
+    In a handler, the calls that change the policy are journalled, like the calls of a ``Run``.
+    """
 
     def __init__(self, engine: EntryPoint, namespace: str, name: str) -> None:
         require(name, str, "name", "the name or id of a quota policy")
@@ -201,6 +212,7 @@ class Quota:
         self.quota_policy_id = quota_policy_id_of(namespace, name)
         self._engine = engine
         self._namespace = namespace
+        self._sender = _sender_of(engine, namespace)
 
     def __repr__(self) -> str:
         return f"<Quota {self.name!r} in {self._namespace!r}>"
@@ -248,7 +260,7 @@ class Quota:
             max_concurrent=max_concurrent,
             reason=reason,
         )
-        await self._engine.execute(command, namespace=self._namespace)
+        await send(self._sender, ("quota.change_limits", self.name), command)
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared limits, and return the removed overrides.
@@ -265,7 +277,7 @@ class Quota:
         command = RemoveQuotaOverridesArgs(
             quota_policy_id=self.quota_policy_id, settings=settings, reason=reason
         )
-        return (await self._engine.execute(command, namespace=self._namespace)).removed
+        return (await send(self._sender, ("quota.remove_overrides", self.name), command)).removed
 
     async def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
         """Return the busiest quota keys, each with its numbers of running and waiting executions."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.client.run_calls import CallName, Sender, send
 from flowfabric.client.schedules import schedule_declaration
 from flowfabric.contracts.budgets import CreateBudgetArgs, DeclareBudgetArgs
 from flowfabric.contracts.overrides import Declared, Declarer
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from typing import Any
 
+    from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
 
@@ -60,17 +62,17 @@ class StartDeclarations:
     def __iter__(self) -> Iterator[Declaration]:
         return iter(list(self._by_subject.values()))
 
-    async def create(self, engine: AnyEngine, creation: Creation) -> None:
+    async def create(self, sender: Sender, name: CallName, creation: Creation) -> None:
         """Create a budget, quota or schedule, or declare it if called from an ``on_start`` function.
 
         The two differ if the object already exists with other values: declaring it applies the new values,
-        whereas creating it raises a conflict error.
+        whereas creating it raises a conflict error. In a handler, the creation is journalled as ``name``.
         """
         if not _starting.get():
-            await engine.execute(creation)
+            await send(sender, name, cast("Command[object]", creation))
             return
         declaration = _declaration_of(creation)
-        result = cast("Declared | ScheduleUpdated", await engine.execute(declaration))
+        result = cast("Declared | ScheduleUpdated", await sender.execute(declaration))
         self._by_subject[_subject(declaration)] = declaration
         _explain(log, declaration, result)
 
