@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -28,7 +27,7 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
 )
 from flowfabric.core.commands import TickScheduleArgs
-from flowfabric.core.cron import local_time, time_after, times_between
+from flowfabric.core.cron import local_time, scheduled_time, time_after, times_between
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
@@ -148,8 +147,10 @@ def _cancel_previous(work: Work, schedule: Schedule, running: Sequence[str]) -> 
     """
     last_missed = schedule.caught_up_to if schedule.timing.catch_up is CatchUp.ALL else None
     for execution in map(work.execution, running):
-        at = round(datetime.fromisoformat(execution.tags[SCHEDULED_AT_TAG]).timestamp() * 1_000)
-        if last_missed is not None and at <= last_missed and schedule.spared_id not in running:
+        is_missed = False
+        if last_missed is not None and (moment := scheduled_time(execution.tags)) is not None:
+            is_missed = round(moment.timestamp() * 1_000) <= last_missed
+        if is_missed and schedule.spared_id not in running:
             schedule.spared_id = execution.execution_id
             continue
         reason = f"schedule {schedule.name!r} has begun its next run"
