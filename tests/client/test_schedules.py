@@ -1,13 +1,15 @@
 """Schedules as programs use them. Times are hours since the start of the simulation."""
 
 import asyncio
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts import Family, TailEventsArgs
 from flowfabric.contracts.schedules import TriggerScheduleArgs
+from flowfabric.core.records import Execution
+from flowfabric.engine.operations.lists import load_all
 from flowfabric.testing import simulate
 from tests.simulations import START, everywhere, on
 
@@ -225,7 +227,7 @@ async def test_an_override_outlives_the_end_and_the_return_of_a_declared_schedul
 async def test_a_time_that_waits_for_its_jitter_runs_in_spite_of_a_change(ff, sim, begun):
     schedule = await ff.create_schedule("s", Every(2 * HOUR, jitter=HOUR), "sweep")
     await sim.advance(2 * HOUR)
-    await schedule.change(Every(HOUR))
+    await schedule.change(Every(HOUR, jitter=0))
     await sim.advance(HOUR)
     assert begun == [(2, 2), (3, 3)]
 
@@ -288,3 +290,180 @@ async def test_many_triggers_that_are_sent_again_submit_one_run_each():
         await asyncio.sleep(0.002)
         assert await ff.engine.execute_many(triggers, request_ids=request_ids) == first
         assert len([run async for run in ff.runs()]) == 20
+
+
+@on("memory", "http")
+async def test_a_change_keeps_the_options_that_it_omits(ff, sim):
+    when = Cron("0 6 * * *", tz="Asia/Tokyo", overlap="queue", catch_up="all", jitter=5)
+    schedule = await ff.create_schedule("s", when, "sweep")
+    for change, expected in [
+        (Cron("0 7 * * *"), ("0 7 * * * (Asia/Tokyo)", "queue", "all", 5)),
+        (Cron("0 7 * * *", overlap="skip", jitter=0), ("0 7 * * * (Asia/Tokyo)", "skip", "all", 0)),
+        (Every(HOUR), ("every 1h", "skip", "all", 0)),
+    ]:
+        await schedule.change(change)
+        view = await schedule.view()
+        assert (view.when, view.overlap, view.catch_up, view.jitter) == expected
+
+
+def sweeper(**options):
+    app = FlowFabric()
+
+    @app.handler(**options)
+    async def sweep(task: Task) -> list:
+        return [task.lane, task.lock]
+
+    return app
+
+
+@on("memory", "http")
+async def test_omitted_options_follow_the_handler_and_given_options_stay(ff, sim):
+    await ff.create_quota("old", max_concurrent=1)
+    old, new = sweeper(priority=1, quota="old", lock="a"), sweeper(lane="reports", priority=2, lock="b")
+    for app in (old, new):
+        await sim.deploy(app)
+        follows = await app.create_schedule("follows", Every(HOUR), "sweep")
+        stays = await app.create_schedule("stays", Every(HOUR), "sweep", lane="reports", priority=7, lock="c")
+    runs = [await follows.trigger(), await stays.trigger()]
+    assert [await run.result() for run in runs] == [["reports", "b"], ["reports", "c"]]
+    stored = await load_all(sim.engine.store, Execution, [run.execution_id for run in runs])
+    assert [one.priority for one in stored] == [2, 7]
+    await ff.quota("old").change_limits(max_requests=1, per=HOUR)
+    before = sim.now
+    for _ in range(2):
+        await (await follows.trigger()).result()
+    assert sim.now - before < HOUR / 2
+
+
+async def test_a_backfill_runs_the_times_of_a_deleted_schedule_again_once_they_have_ended(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(HOUR), "sweep", 0.5)
+    await sim.advance(2.25 * HOUR)
+    await schedule.delete()
+    await ff.create_schedule("s", Every(HOUR), "sweep")
+    assert await schedule.backfill(START + HOUR, sim.now) == 2
+    await sim.advance(HOUR / 2)
+    assert begun == [(1, 1), (2, 2), (1, 2.25), (2, 2.5)]
+
+
+@pytest.mark.parametrize(("hours", "cancelled"), [(0.25, 0), (99, 3)])
+async def test_cancel_skips_no_missed_time_and_gives_each_a_full_period(ff, sim, begun, hours, cancelled):
+    await ff.create_schedule("s", Every(HOUR, overlap="cancel", catch_up="all"), "sweep", hours)
+    await sim.outage(4.6 * HOUR)
+    await sim.advance(6 * HOUR)
+    assert [at for at, _ in begun][:4] == [1, 2, 3, 4]
+    assert await ff.runs(state="cancelled").count() == cancelled
+
+
+async def test_a_backfill_after_a_change_runs_exactly_the_times_that_have_not_run(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Every(2 * HOUR), "sweep")
+    await sim.advance(6.25 * HOUR)
+    counts = []
+    for when in (Cron("0 * * * *"), Every(HOUR), Every(2 * HOUR)):
+        await schedule.change(when)
+        counts.append(await schedule.backfill(START + HOUR, sim.now))
+        await sim.settle()
+    assert (counts, [at for at, _ in begun]) == ([3, 0, 0], [2, 4, 6, 1, 3, 5])
+
+
+async def test_no_time_runs_again_after_more_changes_than_are_kept_apart(ff, sim, begun):
+    schedule = await ff.create_schedule("s", Cron("0 * * * *"), "sweep")
+    for minute in range(1, 20):
+        await sim.advance(HOUR)
+        await schedule.change(Cron(f"{minute} * * * *"))
+    await schedule.change(Cron("0 * * * *"))
+    assert await schedule.backfill(START + HOUR, START + 1.5 * HOUR) == 0
+
+
+@pytest.mark.parametrize(("expression", "period"), [("0 0 * * *", 24 * HOUR), ("0 * * * *", HOUR)])
+@pytest.mark.parametrize("day", ["2027-03-27", "2027-10-30"])
+async def test_subtracting_the_period_gives_the_previous_time_when_clocks_change(expression, period, day):
+    ff, times = FlowFabric(), []
+
+    @ff.handler(schedule=Cron(expression, tz="Europe/Paris"))
+    async def report(task: Task) -> None:
+        times.append(task.scheduled_at)
+
+    async with simulate(ff, now=datetime.fromisoformat(f"{day}T21:30Z")) as sim:
+        await sim.advance(5 * period)
+    assert len(times) >= 5
+    assert [(at - period).timestamp() for at in times[1:]] == [at.timestamp() for at in times[:-1]]
+
+
+@on("memory", "http")
+async def test_a_schedule_that_moves_from_its_handler_to_on_start_continues(ff, sim):
+    new = release(None)
+
+    @new.on_start
+    async def declare():
+        await new.create_schedule("nightly", Every(HOUR), "nightly")
+
+    await sim.deploy(release(Every(HOUR)))
+    await sim.deploy(new)
+    await sim.advance(2 * HOUR)
+    assert await ff.runs(schedule="nightly").count() == 2
+
+
+SETTINGS_CALLS = [
+    lambda app: app.create_budget("b", hard={"tokens": 100}),
+    lambda app: app.budget("b").report({"tokens": 1}),
+    lambda app: app.budget("b").release("{fp:1}:00000000-0000-4000-8000-000000000000"),
+    lambda app: app.budget("b").reset(),
+    lambda app: app.budget("b").change_limits(hard={"tokens": 5}),
+    lambda app: app.budget("b").remove_overrides(),
+    lambda app: app.create_quota("q", max_concurrent=1),
+    lambda app: app.quota("q").change_limits(max_concurrent=2),
+    lambda app: app.quota("q").remove_overrides(),
+    lambda app: app.pause_lane("other"),
+    lambda app: app.drain_lane("other"),
+    lambda app: app.disable_lane("other"),
+    lambda app: app.resume_lane("other"),
+    lambda app: app.create_schedule("s", Every(HOUR), "sweep"),
+    lambda app: app.schedule("s").delete(),
+]
+
+
+async def test_a_rerun_repeats_no_change_of_a_schedule_budget_quota_or_lane(ff, sim):
+    results = []
+
+    @ff.handler
+    async def configure(task: Task) -> None:
+        results.append([repr(await call(ff)) for call in SETTINGS_CALLS])
+        await task.sleep(HOUR)
+
+    run = await ff.submit(configure)
+    await sim.settle()
+    await ff.budget("b").report({"tokens": 7})
+    await ff.budget("b").change_limits(hard={"tokens": 50})
+    await ff.quota("q").change_limits(max_concurrent=9)
+    await ff.drain_lane("other")
+    await sim.crash()
+    await run.result()
+    status = await ff.budget("b").status()
+    assert (status.usage, status.hard_limits) == ({"tokens": 7}, {"tokens": 50})
+    assert ((await ff.quota("q").limits()).max_concurrent, await ff.schedules()) == (9, [])
+    assert results[1:] == results[:1]
+    with pytest.raises(errors.LaneClosed):
+        await ff.submit("sweep", lane="other")
+
+
+def test_a_plain_handler_journals_its_changes_of_schedules_budgets_quotas_and_lanes():
+    ff = sync.FlowFabric()
+
+    @ff.handler
+    def configure(task) -> None:
+        for call in SETTINGS_CALLS:
+            call(ff)
+        task.sleep(HOUR)
+
+    with simulate(ff, now=START) as sim:
+        run = ff.submit(configure)
+        sim.settle()
+        ff.budget("b").report({"tokens": 7})
+        ff.quota("q").change_limits(max_concurrent=9)
+        ff.drain_lane("other")
+        sim.crash()
+        run.result()
+        assert (ff.budget("b").status().usage, ff.quota("q").limits().max_concurrent) == ({"tokens": 7}, 9)
+        assert ff.schedules() == []
+        with pytest.raises(errors.LaneClosed):
+            ff.submit("sweep", lane="other")

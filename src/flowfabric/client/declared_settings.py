@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.client.run_calls import CallName, Sender, send
 from flowfabric.client.schedules import schedule_declaration
 from flowfabric.contracts.budgets import CreateBudgetArgs, DeclareBudgetArgs
 from flowfabric.contracts.overrides import Declared, Declarer
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from typing import Any
 
+    from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
 
@@ -60,17 +62,17 @@ class StartDeclarations:
     def __iter__(self) -> Iterator[Declaration]:
         return iter(list(self._by_subject.values()))
 
-    async def create(self, engine: AnyEngine, creation: Creation) -> None:
+    async def create(self, sender: Sender, name: CallName, creation: Creation) -> None:
         """Create a budget, quota or schedule, or declare it if called from an ``on_start`` function.
 
         The two differ if the object already exists with other values: declaring it applies the new values,
-        whereas creating it raises a conflict error.
+        whereas creating it raises a conflict error. In a handler, the creation is journalled as ``name``.
         """
         if not _starting.get():
-            await engine.execute(creation)
+            await send(sender, name, cast("Command[object]", creation))
             return
         declaration = _declaration_of(creation)
-        result = cast("Declared | ScheduleUpdated", await engine.execute(declaration))
+        result = cast("Declared | ScheduleUpdated", await sender.execute(declaration))
         self._by_subject[_subject(declaration)] = declaration
         _explain(log, declaration, result)
 
@@ -112,12 +114,11 @@ class Renewals:
                     if kind not in self._of_handlers:
                         declaration = await schedule_declaration(engine, namespace, handler)
                         self._of_handlers[kind] = replace(declaration, declarer=self._first)
+                # Handlers come first: the end of a handler's schedule frees its name for one from `on_start`.
                 commands: list[Declaration] = [
-                    replace(command, declarer=self._renewal) for command in self._of_app
-                ]
-                commands += [
                     command for kind, command in self._of_handlers.items() if kind not in self._invalid
                 ]
+                commands += [replace(command, declarer=self._renewal) for command in self._of_app]
                 results = await engine.execute_many(commands, namespace=namespace) if commands else []
         except Exception as error:  # noqa: BLE001 - a failed declaration must not stop other work
             for kind, handler in self._handlers.items():
@@ -151,6 +152,7 @@ def _declaration_of(creation: Creation) -> Declaration:
         timing=creation.timing,
         submission=creation.submission,
         delay_ms=creation.delay_ms,
+        inherited=creation.inherited,
         by_handler=False,
     )
 

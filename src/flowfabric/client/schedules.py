@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from flowfabric.client.cron import required_instant_ms, timing_of
 from flowfabric.client.run_calls import Sender, send
@@ -27,6 +28,7 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.core.cron import local_time
+from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
 from flowfabric.handlers.overlap import require_queued
 from flowfabric.util.arguments import delay_ms, refusal, require
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine, Clock
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.carried import CarriedVariables
 
 R = TypeVar("R")
 
@@ -142,11 +145,12 @@ class Schedule:
         return (await self._execute(command)).count
 
     async def change(self, when: Cron | Every, reason: str = "") -> None:
-        """Change the schedule's timing to ``when``, including its options such as ``overlap``.
+        """Change the schedule's timing to ``when``. Options that ``when`` omits, such as ``tz``, are kept.
 
         Each value that differs from the declared value is stored as an operator's override.
         """
-        await self._execute(ChangeScheduleArgs(**self._named, timing=timing_of(when), reason=reason))
+        timing, keep = timing_of(when), when._omitted  # noqa: SLF001
+        await self._execute(ChangeScheduleArgs(**self._named, timing=timing, reason=reason, keep=keep))
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared timing, and return the removed overrides. A paused schedule stays paused.
@@ -244,6 +248,7 @@ async def schedule_creation(
     handler: Handler[..., Any] | str,
     value: Any,
     options: SubmitOptions,
+    carried: CarriedVariables | None = None,
 ) -> CreateScheduleArgs:
     """Return the command that creates a schedule. The scheduled runs do not join the creator's trace.
 
@@ -259,8 +264,13 @@ async def schedule_creation(
     if isinstance(delay := options.get("delay"), datetime):
         raise refusal("delay", delay, "seconds or a timedelta: a schedule submits many executions")
     require_queued(options.get("overlap"), "for a schedule, whose own rule is Cron(..., overlap=...)")
-    [submission] = await Submissions({}, namespace).creations(
-        clock, handler, [value], {**options, "delay": None}
+    submissions = Submissions({}, namespace, variables=carried)
+    [submission] = await submissions.creations(clock, handler, [value], {**options, "delay": None})
+    from_context = sorted(submission.tags.keys() - (options.get("tags") or {}).keys())
+    submission = replace(
+        submission,
+        carried_tags=tuple(from_context),
+        uncompared_tags=tuple(tag for tag in from_context if tag in submission.uncompared_tags),
     )
     return CreateScheduleArgs(
         namespace=namespace,
@@ -268,6 +278,23 @@ async def schedule_creation(
         timing=when if isinstance(when, ScheduleTiming) else timing_of(when),
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
+        inherited=_inherited(options),
+    )
+
+
+def _inherited(options: SubmitOptions) -> tuple[str, ...]:
+    """Return the parts of a submission that its options leave to the handler."""
+    given = {
+        "lane_id": options.get("lane") or None,
+        "priority": options.get("priority"),
+        "budget_ids": options.get("budgets"),
+        "quota_policy_id": options.get("quota") or None,
+        "on_failure": options.get("on_failure"),
+    }
+    return tuple(
+        name
+        for name in ("lane_id", "priority", *SUBMISSION_TIME_FIELDS)
+        if given.get(name) is None and getattr(options.get("policy"), name, None) is None
     )
 
 

@@ -31,10 +31,15 @@ SCHEDULE_TAG: Final = "flowfabric.schedule"
 """The tag that holds the name of the schedule that submitted an execution."""
 SCHEDULED_AT_TAG: Final = "flowfabric.scheduled_at"
 """The tag that holds an execution's scheduled time, in ISO 8601 in the schedule's time zone."""
+SCHEDULED_ZONE_TAG: Final = "flowfabric.scheduled_zone"
+"""The tag that holds the time zone of a scheduled time, if its schedule names wall-clock times."""
+
+TIMING_OPTIONS: Final = ("tz", "overlap", "catch_up", "jitter_ms")
 
 _CRON_FIELDS: Final = 5
 _PERIOD_MS_MIN: Final = 1_000
 _Span: TypeAlias = Annotated[int, Meta(ge=0, le=100 * 366 * 86_400_000)]
+_Inherited: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=32)]
 
 
 class Overlap(Word):
@@ -79,6 +84,11 @@ class ScheduleTiming(Value):
     def warning(self) -> str:
         """A warning about a valid cron expression that is probably a mistake; empty if there is none."""
         return cron_warning(self.cron)
+
+    @property
+    def is_wall_clock(self) -> bool:
+        """Whether the times are times of day, as opposed to following elapsed time when the clocks change."""
+        return bool(self.cron) and not any(field.startswith("*") for field in cron_fields(self.cron)[:2])
 
     @property
     def zone(self) -> tzinfo:
@@ -191,6 +201,11 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
     """The template for each submitted execution. The schedule sets its id and namespace."""
     delay_ms: DurationMs = 0
     """The delay between each execution's submission and the time when it may be claimed."""
+    inherited: _Inherited = ()
+    """The parts of ``submission`` that were not given, and so follow the handler's current declaration.
+
+    These are ``lane_id``, ``priority``, and names of the policy's fields.
+    """
     existing_only: bool = False
     """If true, create nothing, and only check that an identical schedule exists.
 
@@ -219,6 +234,8 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
     False if an application creates the schedule explicitly at start-up. In that case ``version`` is ignored.
     """
     delay_ms: DurationMs = 0
+    inherited: _Inherited = ()
+    """See ``CreateScheduleArgs.inherited``."""
     declarer: Declarer = Declarer()
     existing_only: bool = False
     """If true, do not create or change the schedule.
@@ -244,10 +261,14 @@ class ChangeScheduleArgs(Command[ScheduleUpdated]):
     name: Name
     timing: ScheduleTiming
     reason: Text = ""
+    keep: Annotated[tuple[Name, ...], Meta(max_length=len(TIMING_OPTIONS))] = ()
+    """The fields of ``timing`` that keep their current values. Only a cron expression keeps ``tz``."""
 
     def validate(self) -> None:
-        """Validate the new timing's time zone and its cron expression or period."""
+        """Validate the new timing's time zone and its cron expression or period, and ``keep``."""
         self.timing.validate()
+        if not set(self.keep) <= set(TIMING_OPTIONS):
+            raise InvalidInput(field="keep", rule=f"any of {', '.join(TIMING_OPTIONS)}")
 
 
 class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):

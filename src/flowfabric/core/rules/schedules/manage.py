@@ -18,7 +18,7 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
-from flowfabric.core.cron import time_after, times_after, times_not_run
+from flowfabric.core.cron import time_after, times_after
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     Execution,
@@ -30,6 +30,7 @@ from flowfabric.core.records import (
     schedule_identity,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.schedules.served import unserved_times
 from flowfabric.core.rules.schedules.ticks import (
     HISTORY,
     QUEUE_MAX,
@@ -130,7 +131,7 @@ def backfill_schedule(work: Work, args: BackfillScheduleArgs) -> BackfillQueued:
     end = min(args.end, work.now + 1, schedule.next_at or args.end)
     queued = {*schedule.queue.times, *schedule.backfill.times}
     room = QUEUE_MAX - len(schedule.backfill.times)
-    candidates = times_not_run(schedule.timing, schedule.served, args.start, end)
+    candidates = unserved_times(schedule, args.start, end)
     new = tuple(islice((at for at in candidates if at not in queued), room + 1))
     if len(new) > room:
         raise errors.InvalidInput(
@@ -163,7 +164,13 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
     schedule = find_schedule(work, args)
     if schedule is None:
         return UNCHANGED
-    work.remove(schedule)
+    queue, backfill = (RunQueue((), still_running(work, one)) for one in (schedule.queue, schedule.backfill))
+    if queue.running or backfill.running:
+        work.add(
+            Schedule(namespace=args.namespace, name=args.name, ended=True, queue=queue, backfill=backfill)
+        )
+    else:
+        work.remove(schedule)
     if (template := work.read(ScheduleTemplate, schedule.identity)) is not None:
         work.remove(template)
     log_schedule_action(work, "schedule_deleted", args, reason=args.reason)
@@ -193,7 +200,14 @@ def schedule_info(schedule: Schedule) -> ScheduleInfo:
 def find_schedule(work: Work, args: ScheduleCommand) -> Schedule | None:
     """Return the schedule, even if it has ended, or None if it does not exist."""
     work.require_namespace(args.namespace)
-    return work.read(Schedule, schedule_identity(args.namespace, args.name))
+    schedule = work.read(Schedule, schedule_identity(args.namespace, args.name))
+    return None if schedule is None or schedule.is_deleted else schedule
+
+
+def new_schedule(work: Work, args: ScheduleCommand) -> Schedule:
+    """Return the record for a schedule that does not exist. It lists a deleted schedule's open runs."""
+    deleted = work.read(Schedule, schedule_identity(args.namespace, args.name))
+    return deleted or Schedule(namespace=args.namespace, name=args.name, ended=True)
 
 
 def get_schedule(work: Work, args: ScheduleCommand) -> Schedule:

@@ -30,10 +30,10 @@ from flowfabric.core.rules.declarations import with_declaration
 from flowfabric.core.rules.schedules.manage import (
     CHANGED,
     UNCHANGED,
-    ScheduleCommand,
     find_schedule,
     get_schedule,
     log_schedule_action,
+    new_schedule,
     schedule_subject,
 )
 from flowfabric.core.rules.schedules.ticks import queue_all_due_times, stop, template_of, tick
@@ -61,16 +61,16 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
         ScheduleConflict: the schedule exists with a different definition.
         BudgetNotFound, QuotaPolicyNotFound: the submission refers to a missing budget or quota policy.
     """
-    existing, template = find_schedule(work, args), _template(args, args.submission, args.delay_ms)
+    existing, template = find_schedule(work, args), _template(args, args.submission)
     values = _values(args.timing)
     if existing is not None and not existing.ended:
-        if not _is_declared_as(work, existing, values, template):
+        if not _is_repeated(work, existing, values, args, args.submission):
             raise _conflict(existing)
         return UNCHANGED
     if args.existing_only:
         raise creation_denied("schedule", args.name)
     require_budgets_and_quota(work, with_declaration(work, template.submission).policy, args.namespace)
-    schedule = work.edit(existing or Schedule(namespace=args.namespace, name=args.name, ended=True))
+    schedule = work.edit(existing or new_schedule(work, args))
     schedule.version = 0
     _apply(
         work,
@@ -94,12 +94,12 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     existing, version = find_schedule(work, args), args.version if args.by_handler else 0
     if (result := _result_if_ignored(work, args, existing)) is not None:
         return result
-    schedule = existing or Schedule(namespace=args.namespace, name=args.name, ended=True)
+    schedule = existing or new_schedule(work, args)
     before = _settings_of(schedule)
     if args.timing is None or args.submission is None:
         template, values, digest = None, before.declared, overrides.ABSENT
     else:
-        template, values = _template(args, args.submission, args.delay_ms), _values(args.timing)
+        template, values = _template(args, args.submission), _values(args.timing)
         digest = overrides.digest_of(values, _comparable(template))
     # A declaration from a higher handler version always counts as newer, so ignore the declaration history of
     # the lower version.
@@ -154,8 +154,7 @@ def _result_if_ignored(
     if args.existing_only:
         if existing is None or existing.ended or args.timing is None or args.submission is None:
             raise creation_denied("schedule", args.name)
-        template = _template(args, args.submission, args.delay_ms)
-        is_same = _is_declared_as(work, existing, _values(args.timing), template)
+        is_same = _is_repeated(work, existing, _values(args.timing), args, args.submission)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
     if existing is None:
         # Store nothing if the worker is only renewing its declaration. Also store nothing for a version 1
@@ -174,12 +173,14 @@ def _result_if_ignored(
 def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
     """Override the timing settings that differ from the schedule's current timing."""
     schedule = get_schedule(work, args)
-    if _values(schedule.timing) == _values(args.timing):
+    kept = [name for name in args.keep if name != "tz" or args.timing.cron]
+    timing = replace(args.timing, **{name: getattr(schedule.timing, name) for name in kept})
+    if _values(schedule.timing) == _values(timing):
         return UNCHANGED
     log_schedule_action(
-        work, "schedule_changed", args, old=str(schedule.timing), new=str(args.timing), reason=args.reason
+        work, "schedule_changed", args, old=str(schedule.timing), new=str(timing), reason=args.reason
     )
-    settings = overrides.override(work, _settings_of(schedule), _values(args.timing), args.reason)
+    settings = overrides.override(work, _settings_of(schedule), _values(timing), args.reason)
     _apply(work, work.edit(schedule), settings, template_of(work, schedule))
     return CHANGED
 
@@ -265,7 +266,9 @@ def _timing(values: dict[str, SettingValue]) -> ScheduleTiming:
     )
 
 
-def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: int) -> ScheduleTemplate:
+def _template(
+    args: CreateScheduleArgs | DeclareScheduleArgs, submission: CreateExecutionArgs
+) -> ScheduleTemplate:
     """Build a schedule's submission template, without the fields that vary between identical requests."""
     # A handler's declared signals change with its code, so each run takes them from the current declaration.
     policy = replace(submission.policy or ExecutionPolicy(), signal_schemas=None)
@@ -283,8 +286,40 @@ def _template(args: ScheduleCommand, submission: CreateExecutionArgs, delay_ms: 
         submitted_by=None,
     )
     return ScheduleTemplate(
-        namespace=args.namespace, name=args.name, submission=submission, delay_ms=delay_ms
+        namespace=args.namespace,
+        name=args.name,
+        submission=submission,
+        delay_ms=args.delay_ms,
+        inherited=args.inherited,
     )
+
+
+def _is_repeated(
+    work: Work,
+    schedule: Schedule,
+    values: dict[str, SettingValue],
+    args: CreateScheduleArgs | DeclareScheduleArgs,
+    submission: CreateExecutionArgs,
+) -> bool:
+    """Return whether a request repeats the schedule's definition, whatever the handler's options are."""
+    stored, template = template_of(work, schedule), _template(args, submission)
+    if stored.inherited and stored.inherited == template.inherited:
+        is_same = _comparable(_as_given(stored)) == _comparable(_as_given(template))
+        if is_same and _settings_of(schedule).declared == values:
+            return True
+    if not stored.inherited:
+        # An earlier release stored the template, without the values of carried variables.
+        tags = {tag: value for tag, value in submission.tags.items() if tag not in submission.carried_tags}
+        template = _template(args, replace(submission, tags=tags))
+    return _is_declared_as(work, schedule, values, replace(template, inherited=stored.inherited))
+
+
+def _as_given(template: ScheduleTemplate) -> ScheduleTemplate:
+    """Return a template without the values that its creator took from the handler."""
+    submission = replace(template.given_submission, declared_parts=())
+    if submission.is_handler_lock:
+        submission = replace(submission, lock=None, is_handler_lock=False)
+    return replace(template, submission=submission)
 
 
 def _is_declared_as(
@@ -306,7 +341,10 @@ def _is_declared_as(
 
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
-    """Return a template with a coded input replaced by its digest, because its bytes may differ each time."""
+    """Return a template without what may differ each time: uncompared tags, and a coded input's bytes."""
+    if uncompared := template.submission.uncompared_tags:
+        tags = {tag: value for tag, value in template.submission.tags.items() if tag not in uncompared}
+        template = replace(template, submission=replace(template.submission, tags=tags, uncompared_tags=()))
     header = coded_header(template.submission.input_payload, template.submission.payload_encoding)
     if header is None or not header.digest:
         return template

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.ids import hyphenate, partition_of
-from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.schedules import (
     SCHEDULE_TAG,
     SCHEDULED_AT_TAG,
+    SCHEDULED_ZONE_TAG,
     CatchUp,
     Overlap,
     ScheduledRun,
@@ -26,13 +27,14 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
 )
 from flowfabric.core.commands import TickScheduleArgs
-from flowfabric.core.cron import has_run, local_time, time_after, times_between, with_run
+from flowfabric.core.cron import local_time, scheduled_time, time_after, times_between
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
-from flowfabric.core.rules.declarations import as_scheduled, with_declaration
+from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.schedules.served import is_served, mark_served
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
@@ -110,7 +112,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     if lost and len(times) == TIMES_PER_TICK:
         due = lost
     schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
-    new = tuple(at for at in times[lost:due] if not has_run(schedule.served, at))
+    new = tuple(at for at in times[lost:due] if not is_served(schedule, at))
     if not new:
         return
 
@@ -124,20 +126,39 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     if lacks_worker and timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
         waiting, kept = waiting + new, CAUGHT_UP[CatchUp.ALL]
         omit(work, schedule, MISSED, waiting[:-kept], NO_WORKER)
-        schedule.queue = RunQueue(waiting[-kept:], running)
+        schedule.queue, schedule.caught_up_to = RunQueue(waiting[-kept:], running), new[-1]
         return
     if timing.overlap is Overlap.SKIP and (running or waiting) and not (late and catches_up_all):
         omit(work, schedule, SKIPPED, new, "the run before had not ended")
         return
     if timing.overlap is Overlap.CANCEL:
-        for execution_id in running:
-            reason = f"schedule {schedule.name!r} has begun its next run"
-            cancel(work, work.edit(work.execution(execution_id)), reason, "schedule")
-        omit(work, schedule, SKIPPED, waiting, "a later time took its place")
-        waiting = ()
+        waiting = _cancel_previous(work, schedule, running)
+    if catches_up_all and late:
+        schedule.caught_up_to = times[late - 1]
     waiting += new
     omit(work, schedule, SKIPPED, waiting[QUEUE_MAX:], f"{QUEUE_MAX} times were queued already")
     schedule.queue = RunQueue(waiting[:QUEUE_MAX], running)
+
+
+def _cancel_previous(work: Work, schedule: Schedule, running: Sequence[str]) -> tuple[int, ...]:
+    """Cancel the open runs and skip the queued times. Return the missed times, which stay queued.
+
+    A run for a missed time may have begun just now, so it is spared once and gets a full period.
+    """
+    last_missed = schedule.caught_up_to if schedule.timing.catch_up is CatchUp.ALL else None
+    for execution in map(work.execution, running):
+        is_missed = False
+        if last_missed is not None and (moment := scheduled_time(execution.tags)) is not None:
+            is_missed = round(moment.timestamp() * 1_000) <= last_missed
+        if is_missed and schedule.spared_id not in running:
+            schedule.spared_id = execution.execution_id
+            continue
+        reason = f"schedule {schedule.name!r} has begun its next run"
+        cancel(work, work.edit(execution), reason, "schedule")
+    waiting = schedule.queue.times
+    missed = 0 if last_missed is None else bisect_right(waiting, last_missed)
+    omit(work, schedule, SKIPPED, waiting[missed:], "a later time took its place")
+    return waiting[:missed]
 
 
 def queue_all_due_times(work: Work, schedule: Schedule) -> None:
@@ -186,20 +207,29 @@ def _submit_queued(
     for at in page:
         if running and not overlaps:
             break
-        times = times[1:]
         # The same scheduled time can be queued twice if the clock was set back.
-        if has_run(schedule.served, at):
+        if is_served(schedule, at):
+            times = times[1:]
             continue
+        # A deleted schedule of the same name may still have an open run for this time.
+        earlier = None if overlaps else work.read_new(Execution, _execution_id(schedule, at))
+        if earlier is not None and _is_open_run_of(schedule, earlier):
+            running = (earlier.execution_id,)
+            break
+        times = times[1:]
         try:
             run = submit_run(work, schedule, at)
         except (errors.LaneClosed, errors.NotFound, errors.InvalidInput, errors.Contention) as refusal:
             omit(work, schedule, SKIPPED, (at,), str(refusal))
             continue
-        schedule.served = with_run(schedule.timing, schedule.served, at)
-        # The run may have ended already, if a deleted schedule of the same name submitted it.
-        if not is_terminal(work.execution(run.execution_id)):
-            running = (*running, run.execution_id)[-HISTORY:]
+        mark_served(schedule, at)
+        running = (*running, run.execution_id)[-HISTORY:]
     return RunQueue(times, running), len(times) if overlaps or not running else 0
+
+
+def _is_open_run_of(schedule: Schedule, execution: Execution) -> bool:
+    is_own = (execution.namespace, execution.schedule) == (schedule.namespace, schedule.name)
+    return is_own and not is_terminal(execution)
 
 
 def triggered_id(work: Work, schedule: Schedule) -> str:
@@ -219,16 +249,27 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     template = template_of(work, schedule)
     run = ScheduledRun(execution_id=execution_id or _execution_id(schedule, at), scheduled_at=at)
     tags = {SCHEDULE_TAG: schedule.name, SCHEDULED_AT_TAG: local_time(schedule.timing, at).isoformat()}
+    tags = template.submission.tags | tags
+    if schedule.timing.is_wall_clock and schedule.timing.tz != "UTC" and len(tags) < TAGS_MAX:
+        tags[SCHEDULED_ZONE_TAG] = schedule.timing.tz
     existing = work.read_new(Execution, run.execution_id)
-    # The execution id is predictable, so another namespace may have taken it. Use a random id in that case.
-    if existing is not None and existing.namespace != schedule.namespace:
+    # The execution id is predictable, so another namespace or a deleted schedule of the same name may have
+    # taken it. Use a random id in that case.
+    if existing is not None:
         return submit_run(
             work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
         )
+    submission = template.submission
+    declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
+    if declarations and template.inherited:
+        submission = template.given_submission
+        # A lock that the handler computes from the input cannot be taken from its declaration.
+        if submission.is_handler_lock and not declarations[0].computes_lock:
+            submission = replace(submission, lock=None, is_handler_lock=False)
     submission = replace(
-        template.submission,
+        submission,
         execution_id=run.execution_id,
-        tags=template.submission.tags | tags,
+        tags=tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
     submission = with_declaration(work, as_scheduled(submission))
@@ -236,6 +277,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     # policies from the schedule's own namespace.
     require_budgets_and_quota(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
+    schedule.lane_id = submission.lane_id
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run
 
