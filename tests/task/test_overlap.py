@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from datetime import datetime
 from zoneinfo import ZoneInfo
@@ -426,3 +427,19 @@ async def test_a_batch_and_its_hook_keep_infinity(ff, sim):
     await ff.submit_many(refuse, [[1.0], [math.inf]])
     await sim.advance(1)
     assert seen == [[1.0, math.inf]]
+
+
+async def test_a_handlers_own_thread_submits_with_its_carried_values_and_continues_a_loop():
+    ff, seen = FlowFabric(carry={"tenant": tenant}), []
+
+    @ff.handler(lock="a", overlap="skip")
+    def count(task: SyncTask, number: int) -> None:
+        seen.append((tenant.get(None), number))
+        if number < 2:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(lambda: task.submit(count, number + 1, detach=True)).result()
+
+    async with simulate(ff) as sim:
+        await ff.submit(count, 0, tags={"tenant": "acme"})
+        await sim.advance(1)
+    assert seen == [("acme", 0), ("acme", 1), ("acme", 2)]

@@ -340,8 +340,11 @@ class Submissions:
         options: SubmitOptions,
         *,
         is_many: bool = False,
+        detached_from: str | None = None,
     ) -> list[Run[Any]]:
         """Submit executions from inside a handler, and record the outcome as a single journal entry.
+
+        ``detached_from`` is the submitter of a detached child, which a thread's context may not tell.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored.
@@ -350,6 +353,8 @@ class Submissions:
         async def create(sender: Sender) -> list[tuple[str, bool]]:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
+            if detached_from is not None:
+                commands = [replace(command, submitted_by=detached_from) for command in commands]
             own_ids = [
                 execution_id_of(sender.uuid(index), command.lock or command.quota_key)
                 for index, command in enumerate(commands)

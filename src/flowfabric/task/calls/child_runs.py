@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from flowfabric.client.runs import Run
+from flowfabric.client.submissions import require_options
 from flowfabric.contracts.children import CancelChildrenArgs
 from flowfabric.core.roles import Role
 from flowfabric.handlers import unbound
@@ -44,6 +45,10 @@ def submit_child(
     handler, value = unbound(handler, value)
     submissions = runtime.submissions
     if detach and submissions.overlaps(handler, options):
+        require_options(options)
+        if lost := submissions.carried.unset_of(runtime.tags):
+            options = options.copy()
+            options["tags"] = lost | (options.get("tags") or {})
         return _submit_overlapping(runtime, handler, value, options)
     group = Group(runtime, handler, [value], options, is_single=True, is_detached=detach)
 
@@ -59,7 +64,9 @@ async def _submit_overlapping(
 ) -> Run[Any]:
     """Submit a detached execution as ``ff.submit`` does, because it may turn out to be an existing one."""
     calls, engine = JournalledCalls(runtime), runtime.leased.engine
-    [run] = await runtime.submissions.submit_once(calls, lambda: engine, handler, [value], options)
+    [run] = await runtime.submissions.submit_once(
+        calls, lambda: engine, handler, [value], options, detached_from=runtime.execution_id
+    )
     return run
 
 
