@@ -294,3 +294,30 @@ async def test_a_run_of_format_3_takes_compatible_submissions(
     second = await ff.submit(handler, [2], **options)
     assert (second.execution_id == first.execution_id) == is_merged
     assert await second.result() == ([1, 2] if is_merged and isinstance(overlap, Batch) else [2])
+
+
+async def test_a_late_item_keeps_half_of_the_time_that_its_handlers_deadline_gives(ff, sim):
+    @ff.handler(lock="a")
+    async def hold(task: Task) -> None:
+        await task.sleep(110)
+
+    handler = ff.handler(lock="a", overlap=Batch(9, within=1), deadline=100)(echo)
+    await ff.submit(hold)
+    runs = []
+    for number in range(3):
+        runs.append(await ff.submit(handler, [number]))
+        await sim.advance(45)
+    assert [run.duplicate for run in runs] == [False, True, False]
+    assert await runs[2].result() == [2]
+
+
+async def test_the_last_debounced_input_keeps_half_of_the_time_that_its_handlers_deadline_gives(ff, sim):
+    @ff.handler(lock="a", overlap=Debounce(15), deadline=100)
+    async def save(task: Task, number: int) -> int:
+        await task.sleep(30)
+        return number
+
+    for number in range(9):
+        run = await ff.submit(save, number)
+        await sim.advance(10)
+    assert await run.result() == 8

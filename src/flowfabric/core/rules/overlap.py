@@ -59,6 +59,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.rules.submissions import (
     add_execution,
+    deadline_of,
     find_existing,
     request_digest,
     require_reserved,
@@ -349,7 +350,7 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
         return False
     latest = SAFE_INTEGER_MAX if policy.at_most_ms is None else execution.created_at + policy.at_most_ms
     due_at = min(max(start, use.behind + 1, min(work.now + policy.wait_ms, latest)), SAFE_INTEGER_MAX)
-    deadlines = _deadlines(execution, args)
+    deadlines = _deadlines(work, execution, args)
     if deadlines and (deadlines[0] <= due_at or not _are_close(work, execution, deadlines)):
         return False
     if (merged := _merged(args, execution, use)) is None:
@@ -370,7 +371,7 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
     # A batch that is due already, and waits for its lock or a worker, is not postponed again.
     if due_at > work.now and (due_at > due_by or was_due_at <= work.now):
         return False
-    if deadlines := _deadlines(execution, args):
+    if deadlines := _deadlines(work, execution, args):
         # The batch gets the earliest deadline, which must not expire items that would have started in time.
         is_harmful = deadlines[0] <= due_at and (due_at < deadlines[-1] or due_at > was_due_at)
         if is_harmful or not _are_close(work, execution, deadlines):
@@ -394,9 +395,9 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
     return fits
 
 
-def _deadlines(execution: Execution, args: CreateExecutionArgs) -> list[int]:
+def _deadlines(work: Work, execution: Execution, args: CreateExecutionArgs) -> list[int]:
     """Return the deadlines of an execution and of a submission, the earlier one first."""
-    return sorted(at for at in (execution.deadline_at, args.execution_deadline_at) if at is not None)
+    return sorted(at for at in (execution.deadline_at, deadline_of(work.now, args)) if at is not None)
 
 
 def _are_close(work: Work, execution: Execution, deadlines: list[int]) -> bool:
@@ -405,14 +406,17 @@ def _are_close(work: Work, execution: Execution, deadlines: list[int]) -> bool:
     Equal relative deadlines differ by the execution's age. The later one keeps at least half of its time.
     """
     slack_ms = min(work.now - execution.created_at, (deadlines[-1] - work.now) // 2)
-    return deadlines[-1] - deadlines[0] <= slack_ms + CLOCK_LAG_MS
+    # A policy's deadline counts from the commit, so no submitter has read the clock for it.
+    lag_ms = 0 if execution.submitted_deadline_at is None else CLOCK_LAG_MS
+    return deadlines[-1] - deadlines[0] <= slack_ms + lag_ms
 
 
 def _keep_limits(execution: Execution, args: CreateExecutionArgs) -> None:
     """Keep the earlier deadline, and the fact that a correction needs a new lock."""
     execution.has_computed_lock |= args.has_computed_lock
     if args.execution_deadline_at is not None:
-        execution.deadline_at = execution.submitted_deadline_at = _deadlines(execution, args)[0]
+        earlier = min(execution.deadline_at or SAFE_INTEGER_MAX, args.execution_deadline_at)
+        execution.deadline_at = execution.submitted_deadline_at = earlier
 
 
 def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -> tuple[bytes, str | None]:

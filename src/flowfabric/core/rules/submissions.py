@@ -218,7 +218,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         indexed=True,
         kind_indexed=True,
         idempotency_key=args.idempotency_key or "",
-        deadline_at=_deadline(now, args),
+        deadline_at=deadline_of(now, args),
         submitted_deadline_at=args.execution_deadline_at,
         keyed_until=_keyed_until(now, args),
         quota_key=args.quota_key or "",
@@ -259,7 +259,8 @@ def start_time(args: CreateExecutionArgs) -> int | None:
     return args.policy.delay_until
 
 
-def _deadline(now: int, args: CreateExecutionArgs) -> int | None:
+def deadline_of(now: int, args: CreateExecutionArgs) -> int | None:
+    """Return the deadline of a submission that is made now: its own, or that of its policy."""
     if args.execution_deadline_at is not None:
         return args.execution_deadline_at
     timeouts = None if args.policy is None else args.policy.timeout_policy
