@@ -443,3 +443,13 @@ async def test_a_handlers_own_thread_submits_with_its_carried_values_and_continu
         await ff.submit(count, 0, tags={"tenant": "acme"})
         await sim.advance(1)
     assert seen == [("acme", 0), ("acme", 1), ("acme", 2)]
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+async def test_cancel_spares_the_runs_with_other_carried_values(is_concurrent):
+    ff = FlowFabric(carry={"tenant": tenant})
+    latest = ff.handler(lock="a", overlap="cancel")(slow)
+    async with simulate(ff):
+        calls = [ff.submit(latest, tags={"tenant": name}) for name in "aba"]
+        runs = await asyncio.gather(*calls) if is_concurrent else [await call for call in calls]
+        assert [(await run.wait()).public_state for run in runs] == ["cancelled", "completed", "completed"]

@@ -102,12 +102,18 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
 
     Each set of options has its own open batch, and so has each period of start times. Neighbouring periods
     are included, so that their boundaries separate no submissions. Debounced runs share one record whatever
-    their options are, because they must stay in order.
+    their options are, because they must stay in order. ``cancel`` has a record for each set of carried
+    values, and ``skip`` one for all; each also looks at the other's.
     """
-    policy, parts = args.overlap, [args.execution_kind]
-    if policy is not None and policy.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
-        parts += [policy.action, repr(_carried(args, args.tags))]
-    if policy is None or policy.action is not OverlapAction.BATCH:
+    policy, kind, carried = args.overlap, args.execution_kind, _carried(args, args.tags)
+    if policy is None or policy.action not in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
+        shared = f"{_lock_id(args)}/{digest(kind)}"
+        if policy is None or not carried:
+            return [shared]
+        apart = f"{_lock_id(args)}/{digest(kind, OverlapAction.CANCEL, repr(carried))}"
+        return [apart, shared] if policy.action is OverlapAction.CANCEL else [shared, apart]
+    parts = [kind, policy.action, repr(carried)]
+    if policy.action is OverlapAction.DEBOUNCE:
         return [f"{_lock_id(args)}/{digest(*parts)}"]
     of_format_3 = f"{_lock_id(args)}/{digest(*parts)}"
     parts.append(options_digest(args))
@@ -123,7 +129,9 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
 
 def _own_newest_id(work: Work, args: CreateExecutionArgs) -> str:
     """Return the ``NewestRun`` record for a new execution: a free one, or that of the oldest execution."""
-    identities = _newest_ids(args, work.now)[: 1 if args.execution_deadline_at is None else DEADLINE_SLOTS]
+    is_batch = args.overlap is not None and args.overlap.action is OverlapAction.BATCH
+    slots = DEADLINE_SLOTS if is_batch and args.execution_deadline_at is not None else 1
+    identities = _newest_ids(args, work.now)[:slots]
 
     def opened_at(identity: str) -> int:
         newest = work.read(NewestRun, identity)
@@ -217,9 +225,12 @@ def _leave_alias(work: Work, args: CreateExecutionArgs, execution: Execution) ->
 def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
     """Return the unfinished executions that the submission overlaps, the newest one first.
 
-    An execution that is rolling back does not count, because it will not do its work.
+    An execution that is rolling back does not count, because it will not do its work. For ``cancel``,
+    neither does one with other carried values.
     """
     submission = args.submission
+    cancels = submission.overlap is not None and submission.overlap.action is OverlapAction.CANCEL
+    carried = _carried(submission, submission.tags)
     records = work.read_all(NewestRun, _newest_ids(submission, work.now))
     ids = dict.fromkeys((*(newest.run_id for newest in records if newest is not None), *args.open_ids))
     ids.pop(submission.submitted_by or "", None)
@@ -231,6 +242,7 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
         and execution.rollback is None
         and execution.lock is not None
         and (execution.lock_id, execution.execution_kind) == (_lock_id(submission), submission.execution_kind)
+        and not (cancels and _carried(submission, execution.tags) != carried)
     ]
 
 
