@@ -627,3 +627,28 @@ async def test_a_lock_function_gets_optional_arguments_and_cannot_swap_names(ff,
     assert await (await ff.submit(render.bind("d", 7))).result() == "d/7"
     with pytest.raises(TypeError, match="'cents'"):
         ff.handler(lock=lambda cents, who: who)(deposit)
+
+
+@on("memory", "sqlite")
+@pytest.mark.parametrize("is_detached", [False, True])
+async def test_a_wait_for_a_run_that_needs_the_waiters_lock_is_refused(ff, simulating, is_detached):
+    @ff.handler(lock="a", overlap="skip")
+    async def refresh() -> str:
+        return "fresh"
+
+    @ff.handler(lock="a")
+    async def edit(task: Task) -> list[str]:
+        assert await (await ff.submit(refresh, lock="b")).result() == "fresh"
+        run = await (task.submit(refresh, detach=True) if is_detached else ff.submit(refresh))
+        refusals = []
+        for wait in (run.result, run.wait, lambda: run.result(timeout=5)):
+            try:
+                await wait()
+            except (InvalidInput, TimeoutError) as error:
+                refusals.append(type(error).__name__)
+        await task.sleep(60)
+        return refusals
+
+    async with simulating(ff):
+        run = await ff.submit(edit, deadline=600)
+        assert await run.result() == ["InvalidInput", "InvalidInput", "TimeoutError"]

@@ -49,6 +49,8 @@ class RunView(Value):
     """The parameter that a plain input was given for, if it was given by name."""
     superseded_by: ExecutionId | None = None
     """The execution whose overlap policy ``cancel`` has cancelled this one."""
+    needed_lock: str | None = None
+    """The lock without which the execution cannot run, until it has ended."""
 
 
 class ReadRunArgs(Command[RunView]):

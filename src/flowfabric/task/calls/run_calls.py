@@ -22,7 +22,9 @@ import msgspec
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
+from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.core.coded_payloads import MARKER
 from flowfabric.core.roles import JournalKey, Role
@@ -203,6 +205,8 @@ class JournalledCalls:
                     raise TimeoutError(f"{awaited.what} has not ended in time")
             await runtime.begin(is_wait=True)
             await journal.leased.confirm()
+            if timeout_ms is None and runtime.claim.lock:
+                await self._refuse_wait_for_own_lock(sender, awaited, runtime.claim.lock)
             deadline = Deadline(runtime, call, journal_key, timeout_ms, awaited.what)
             if may_leave:
                 ended = await self._until_ended(journal_key, sender, awaited, deadline)
@@ -219,6 +223,22 @@ class JournalledCalls:
         return self._runtime.call_from_thread(lambda _: make())
 
     # Waiting for other runs
+
+    async def _refuse_wait_for_own_lock(self, sender: Sender, awaited: Awaited, lock: str) -> None:
+        """Raise ``InvalidInput`` if the awaited run needs the lock that this execution holds."""
+        status = await awaited.look(sender)
+        if isinstance(status, Ended) or status.execution_id is None or status.may_end_earlier:
+            return
+        if (await sender.execute(ReadRunArgs(execution_id=status.execution_id))).needed_lock != lock:
+            return
+        # In another store or namespace, the same name is another lock.
+        info = await sender.execute(ReadLockArgs(namespace=sender.namespace, lock=lock))
+        if info.holder_id == self._runtime.execution_id:
+            raise errors.InvalidInput(
+                f"The run {status.execution_id} begins only after this execution has released the lock "
+                f"{lock!r}, so waiting for it would never end. Return without waiting.",
+                field="lock",
+            )
 
     async def _until_ended(
         self, journal_key: JournalKey, sender: Sender, awaited: Awaited, deadline: Deadline

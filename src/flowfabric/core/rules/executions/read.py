@@ -208,4 +208,5 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         running_steps=execution.running_steps,
         input_name=execution.input_name,
         superseded_by=successor_of(execution),
+        needed_lock=None if execution.lock is None or is_terminal(execution) else execution.lock.name,
     )
