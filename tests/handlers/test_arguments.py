@@ -480,3 +480,19 @@ async def test_a_worker_that_does_not_know_the_encoding_claims_only_the_other_wo
         for encodings, run in ((frozenset(), plain), (frozenset({"json+arguments"}), bound)):
             claimed = await ff.engine.execute(claim(encodings=encodings), namespace=ff.namespace)
             assert [one.execution_id for one in claimed.claims] == [run.execution_id]
+
+
+async def test_bind_in_a_handler_takes_its_arguments_as_they_are_at_the_call(ff, sim):
+    @ff.handler
+    async def fetch(query: dict[str, int]) -> int:
+        return query["page"]
+
+    @ff.handler
+    async def crawl(task: Task) -> list[int]:
+        query, calls = {}, []
+        for page in (1, 2, 3):
+            query["page"] = page
+            calls.append(fetch.bind(query))
+        return await task.map(fetch, calls)
+
+    assert await (await ff.submit(crawl)).result() == [1, 2, 3]

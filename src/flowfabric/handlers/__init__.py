@@ -281,11 +281,15 @@ class BoundCall(Generic[R]):
             self.arguments = handler.parameters.bind(args, kwargs)
         except Undecodable as error:
             raise _misfit(handler.kind, error) from None
-        self._encoded: tuple[bytes, str] | None = None
+        self._encoded: tuple[bytes, str] | Exception
+        try:
+            self._encoded = handler.parameters.encode_call(self.arguments)
+        except Exception as error:  # noqa: BLE001 - raised by `encoded`
+            self._encoded = _misfit(handler.kind, error) if isinstance(error, Undecodable) else error
         # A handler binds again in every re-run, when a validator may reject a value that it has accepted
-        # before. So there the types are checked only by the submission, whose outcome is journalled.
+        # before. So there the error is raised only by the submission, whose outcome is journalled.
         if active_branch.get() is None:
-            self._encoded = self.encoded()
+            self.encoded()
 
     def __repr__(self) -> str:
         return f"<BoundCall {self.handler.kind}({', '.join(self.arguments)})>"
@@ -299,10 +303,9 @@ class BoundCall(Generic[R]):
         """
         if kind not in (None, self.handler.kind):
             raise refusal("input", self, f"a call of the handler {kind!r}")
-        try:
-            return self._encoded or self.handler.parameters.encode_call(self.arguments)
-        except Undecodable as error:
-            raise _misfit(self.handler.kind, error) from None
+        if isinstance(self._encoded, Exception):
+            raise self._encoded
+        return self._encoded
 
 
 Target: TypeAlias = "Handler[..., R] | BoundCall[R]"
