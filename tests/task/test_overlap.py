@@ -453,3 +453,9 @@ async def test_cancel_spares_the_runs_with_other_carried_values(is_concurrent):
         calls = [ff.submit(latest, tags={"tenant": name}) for name in "aba"]
         runs = await asyncio.gather(*calls) if is_concurrent else [await call for call in calls]
         assert [(await run.wait()).public_state for run in runs] == ["cancelled", "completed", "completed"]
+
+
+async def test_a_submissions_lock_function_that_returns_none_leaves_the_handlers_lock_and_overlap(ff, sim):
+    single = ff.handler(lock=lambda value: "a", overlap="skip")(slow)
+    runs = [await ff.submit(single, number, lock=lambda value: None) for number in (1, 2)]
+    assert await results(runs) == [1, 1]

@@ -222,7 +222,7 @@ class Submissions:
                     "given together with a quota, here or at the handler",
                     rule_is="condition",
                 )
-            lock = lock_for(registered, options, value, payload, encoding)
+            lock, is_handler_lock = _chosen_lock(registered, options, value, payload, encoding)
             command = CreateExecutionArgs(
                 execution_id=_ids.mint(lock or quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
@@ -244,7 +244,7 @@ class Submissions:
             if command.idempotency_key or execution_id is not None:
                 command = replace(command, positional_names=positional_names_of(registered, value))
             if lock is not None:
-                command = replace(command, lock=lock, is_handler_lock=options.get("lock") is None)
+                command = replace(command, lock=lock, is_handler_lock=is_handler_lock)
             if type(value) is BoundCall or has_computed_lock:
                 command = replace(
                     command, input_name=input_name_of(value), has_computed_lock=has_computed_lock
@@ -453,7 +453,7 @@ class Submissions:
         if options.get("lock") is None and (registered is None or registered.lock is None):
             return None
         encoded = encode_by_name(None, value) if registered is None else registered.encode_input(value)
-        return lock_for(registered, options, value, *encoded)
+        return _chosen_lock(registered, options, value, *encoded)[0]
 
     def result_type(self, handler: Handler[..., Any] | str) -> Any:
         """Return a handler's result type, or ``Any`` for a kind that this app has no handler for."""
@@ -463,6 +463,14 @@ class Submissions:
     def _known(self, handler: Handler[..., Any] | str) -> Handler[..., Any] | None:
         require_handler(handler)
         return self._handlers.get(handler) if isinstance(handler, str) else handler
+
+
+def _chosen_lock(
+    handler: Handler[..., Any] | None, options: SubmitOptions, value: Any, payload: bytes, encoding: str
+) -> tuple[str | None, bool]:
+    """Return the submission's own lock or else its handler's, and whether it is the handler's."""
+    own = None if options.get("lock") is None else lock_for(handler, options, value, payload, encoding)
+    return (lock_for(handler, {}, value, payload, encoding), True) if own is None else (own, False)
 
 
 def lock_for(
