@@ -12,7 +12,7 @@ from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.records import KeyReservation, key_for
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.errors import IdempotencyConflict
+from flowfabric.errors import IdempotencyConflict, LaneClosed
 from tests.app.clients import stranger
 from tests.simulations import everywhere, on
 
@@ -158,3 +158,15 @@ def test_reordered_parameters_do_not_make_other_arguments_equal():
     before = call_digests(b'{"a":1,"b":2}', ARGUMENTS, NAMES)
     after = call_digests(b'{"a":2,"b":1}', ARGUMENTS, ArgumentNames(["b", "a"], {}))
     assert not is_same_call(before, after)
+
+
+@everywhere
+async def test_a_submission_that_its_lane_refuses_leaves_its_key_free(ff, simulating):
+    call = ff.handler(ship).bind("lamp", 2)
+    async with simulating(ff):
+        await ff.disable_lane("post")
+        with pytest.raises(LaneClosed):
+            await ff.submit(call, lane="post", idempotency_key="key")
+        assert not (await ff.submit(call, idempotency_key="key")).duplicate
+        await ff.disable_lane("default")
+        assert (await ff.submit(call, idempotency_key="key")).duplicate

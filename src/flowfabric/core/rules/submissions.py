@@ -343,9 +343,12 @@ def _key_reservation_subject(args: ReserveIdempotencyKeyArgs | RebindIdempotency
 
 
 def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
-    if args.submission is None or not args.submission.declared_parts:
+    if args.submission is None:
         return (_key_reservation_subject(args),)
-    return _key_reservation_subject(args), declarations_key(args.namespace, args.submission.execution_kind)
+    keys = _key_reservation_subject(args), lane_subject(args.submission)
+    if not args.submission.declared_parts:
+        return keys
+    return *keys, declarations_key(args.namespace, args.submission.execution_kind)
 
 
 @rule(ReserveIdempotencyKeyArgs, subject=no_subject, reads=_reserving_keys)
@@ -376,6 +379,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     if args.submission is not None:
         # Refuse now what would refuse the execution, so that a corrected request finds its key free.
         submission = with_declaration(work, without_input_check(args.submission))
+        refuse_submission_in_lane(find_lane(work, args.namespace, submission.lane_id))
         require_budgets_and_quota(
             work, submission.policy, args.namespace, may_share=work.envelope.namespace is None
         )
