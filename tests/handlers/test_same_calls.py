@@ -170,3 +170,20 @@ async def test_a_submission_that_its_lane_refuses_leaves_its_key_free(ff, simula
         assert not (await ff.submit(call, idempotency_key="key")).duplicate
         await ff.disable_lane("default")
         assert (await ff.submit(call, idempotency_key="key")).duplicate
+
+
+@on("memory", "http")
+@pytest.mark.parametrize("value", [7, b"raw"])
+async def test_a_key_finds_its_run_after_the_handlers_options_have_changed(ff, simulating, value):
+    async def pay(order: int | bytes) -> None: ...
+
+    async with simulating(ff):
+        first = await ff.submit(ff.handler(timeout=30)(pay), value, idempotency_key="key")
+        for options in ({"timeout": 60}, {"lane": "slow"}, {"priority": 5}, {"deadline": 60}, {}):
+            del ff.handlers["pay"]
+            ff.handler(**options)(pay)
+            for submit in (ff.submit, stranger(ff)):
+                assert (await submit("pay", value, idempotency_key="key")).execution_id == first.execution_id
+        for options in ({"lane": "slow"}, {"priority": 5}, {"tags": {"a": "b"}}):
+            with pytest.raises(IdempotencyConflict):
+                await ff.submit("pay", value, idempotency_key="key", **options)

@@ -198,6 +198,9 @@ class Submissions:
             delay_until, deadline = (at if at is None else at + now * is_span for at, is_span in times)
         registered = self._known(handler)
         kind = handler if isinstance(handler, str) else handler.kind
+        inherited = (
+            _inherited_fields(options, policy) if registered and options.get("idempotency_key") else ()
+        )
         if registered is not None and registered.policy is not None:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
@@ -242,7 +245,11 @@ class Submissions:
             )
             # A flow's members have ids instead of keys.
             if command.idempotency_key or execution_id is not None:
-                command = replace(command, positional_names=positional_names_of(registered, value))
+                command = replace(
+                    command,
+                    positional_names=positional_names_of(registered, value),
+                    inherited_fields=inherited,
+                )
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=is_handler_lock)
             if type(value) is BoundCall or has_computed_lock:
@@ -518,6 +525,17 @@ def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPar
         *(() if lane else (DeclaredPart.LANE,)),
         *((DeclaredPart.PRIORITY,) if priority is None else ()),
     )
+
+
+def _inherited_fields(options: SubmitOptions, policy: ExecutionPolicy | None) -> tuple[str, ...]:
+    """Return the fields that a submission leaves to its handler. ``policy`` is the submission's own."""
+    given = {
+        "lane_id": options.get("lane") or None,
+        "priority": options.get("priority"),
+        "quota_key": options.get("quota_key"),
+        **{name: getattr(policy, name, None) for name in SUBMISSION_TIME_FIELDS},
+    }
+    return tuple(name for name, value in given.items() if value is None)
 
 
 def require_options_for_many(options: SubmitOptions) -> None:

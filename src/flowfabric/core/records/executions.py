@@ -750,7 +750,9 @@ class KeyReservation(Record):
     call_digests: tuple[bytes, ...] = ()
     """The digests of the request's arguments; see ``core.call_digests``. Empty before format 4."""
     option_digests: tuple[bytes, ...] = ()
-    """The digests of the request without its input: as sent, and with the handler declaration applied."""
+    """The digests of the request without its input: as sent, as the caller gave it, and as declared."""
+    given_digest: bytes = b""
+    """The digest of the request without the options that its handler supplied. Empty before format 4."""
 
     @property
     def identity(self) -> str:

@@ -13,6 +13,7 @@ from flowfabric.contracts.executions import (
     TRACE_TAGS,
     CreateExecutionArgs,
     CreateExecutionResult,
+    DeclaredPart,
     ExecutionCreated,
     ExecutionDuplicate,
 )
@@ -39,7 +40,7 @@ from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
 from flowfabric.core.merges import key_window_ms
 from flowfabric.core.payload_marks import without_marks
-from flowfabric.core.policies import idempotency_window_ms, resolve_names
+from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
     Execution,
     Key,
@@ -77,6 +78,8 @@ Two stages are needed because the key and the execution may be in different part
 checked one after the other. An execution that is being created concurrently had its key checked before the
 reservation was closed, so it exists long before the second stage looks for it.
 """
+
+_NO_PRIORITY: Final = SAFE_INTEGER_MAX + 1
 
 _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
@@ -355,17 +358,21 @@ def _reserving_keys(args: ReserveIdempotencyKeyArgs) -> tuple[Key, ...]:
 def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyReserved:
     """Bind an idempotency key to an execution id, or return the id to which it is already bound.
 
-    A submission by name matches an earlier submission if the two are equal as sent, or equal once the handler
-    declaration has been applied. A repeated key therefore still finds its execution after a deployment has
-    changed the declaration, or if one caller submits by name and another has the handler's code. Inputs
-    are equal if they have the same bytes or the same arguments.
+    A submission matches an earlier one if the two are equal as sent, without the options that their handler
+    supplied, or once the handler declaration has been applied. A repeated key therefore still finds its
+    execution after a deployment has changed the handler, or if one caller submits by name and another has
+    the handler's code. Inputs are equal if they have the same bytes or the same arguments.
     """
     work.require_namespace(args.namespace)
     identity = key_reservation_identity(args.namespace, args.idempotency_key)
     bound = work.read(KeyReservation, identity)
     if bound is not None and _bound_until(work, bound) > work.now:
         known = bound.digest, bound.declared_digest
-        if args.digest not in known and _declared_digest(work, args, checks_input=False) not in known:
+        if (
+            args.digest not in known
+            and _given_digest(args) != bound.given_digest
+            and _declared_digest(work, args, checks_input=False) not in known
+        ):
             calls, options = _digests_apart(work, args.submission)
             if not is_same_call(calls, bound.call_digests) or set(options).isdisjoint(bound.option_digests):
                 raise errors.IdempotencyConflict(
@@ -394,12 +401,37 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
             call_digests=calls,
             option_digests=options,
+            given_digest=_given_digest(args),
             created_at=work.now,
             # A key stays bound while its execution is being created, even if its lifetime is very short.
             expires_at=min(work.now + max(args.window_ms, KEY_RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
         )
     )
     return KeyReserved(execution_id=args.execution_id)
+
+
+def _given_digest(args: ReserveIdempotencyKeyArgs) -> bytes:
+    digest = args.digest if args.submission is None else request_digest(_as_given(args.submission))
+    return digest[:DIGEST_BYTES]
+
+
+def _as_given(args: CreateExecutionArgs) -> CreateExecutionArgs:
+    """Return a submission without the options that it leaves to its handler, for a digest.
+
+    A missing lane or priority gets a value that no caller can give.
+    """
+    inherited, declared = args.inherited_fields, args.declared_parts
+    unset = dict.fromkeys(name for name in SUBMISSION_TIME_FIELDS if name in inherited)
+    policy = replace(args.policy or ExecutionPolicy(), **unset)
+    return replace(
+        args,
+        lane_id="" if "lane_id" in inherited or DeclaredPart.LANE in declared else args.lane_id,
+        priority=_NO_PRIORITY
+        if "priority" in inherited or DeclaredPart.PRIORITY in declared
+        else args.priority,
+        quota_key=None if "quota_key" in inherited else args.quota_key,
+        policy=None if policy == ExecutionPolicy() else policy,
+    )
 
 
 def _declared_digest(work: Work, args: ReserveIdempotencyKeyArgs, *, checks_input: bool) -> bytes:
@@ -417,6 +449,7 @@ def _digests_apart(
     if args is None or not (calls := call_digests_of(work, args)):
         return (), ()
     forms = [replace(args, input_payload=b"", payload_encoding=None)]
+    forms.append(_as_given(forms[0]))
     if args.declared_parts:
         forms.append(with_declaration(work, without_input_check(forms[0])))
     return calls, tuple(dict.fromkeys(request_digest(form)[:DIGEST_BYTES] for form in forms))
