@@ -187,3 +187,22 @@ async def test_a_key_finds_its_run_after_the_handlers_options_have_changed(ff, s
         for options in ({"lane": "slow"}, {"priority": 5}, {"tags": {"a": "b"}}):
             with pytest.raises(IdempotencyConflict):
                 await ff.submit("pay", value, idempotency_key="key", **options)
+
+
+@pytest.mark.parametrize("codec", [None, Encrypt({"k": bytes(32)})])
+async def test_equal_sets_are_one_submission_in_any_order_but_lists_are_not(simulating, codec):
+    ff = FlowFabric(codec=codec)
+
+    @ff.handler
+    async def notify(groups: dict[str, set[int]], order: list[int] | None = None) -> None: ...
+
+    one, other = {"a": set(range(0, 24, 8))}, {"a": set(range(16, -8, -8))}
+    assert list(one["a"]) != list(other["a"])
+    async with simulating(ff):
+        await ff.submit(notify, one, idempotency_key="plain")
+        assert (await ff.submit(notify, other, idempotency_key="plain")).duplicate
+        await ff.submit(notify.bind(one, [1, 2]), idempotency_key="bound")
+        assert (await ff.submit(notify.bind(other, [1, 2]), idempotency_key="bound")).duplicate
+        for call in (notify.bind(one, [2, 1]), notify.bind({"a": {0, 8}}, [1, 2])):
+            with pytest.raises(IdempotencyConflict):
+                await ff.submit(call, idempotency_key="bound")

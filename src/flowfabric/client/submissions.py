@@ -25,6 +25,7 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.options import OPTION_NAMES
 from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.core.call_digests import submitted_digests
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import current_guard, may_pass
@@ -41,6 +42,7 @@ from flowfabric.handlers import (
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
+from flowfabric.handlers.set_order import with_sorted_sets
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     USE_BIND,
@@ -250,6 +252,7 @@ class Submissions:
                     positional_names=positional_names_of(registered, value),
                     inherited_fields=inherited,
                 )
+                command = _with_set_digests(command, value)
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=is_handler_lock)
             if type(value) is BoundCall or has_computed_lock:
@@ -490,6 +493,14 @@ def lock_for(
     if given is None:
         return None if handler is None or handler.lock is None else handler.lock_of(payload, encoding)
     return submitted_lock(given, None if handler is None else handler.parameters, value, payload, encoding)
+
+
+def _with_set_digests(command: CreateExecutionArgs, value: Any) -> CreateExecutionArgs:
+    """Add the digests of an input with sets, which the engine cannot tell from lists."""
+    ordered = with_sorted_sets(value, command.input_payload, command.payload_encoding or "json")
+    if ordered is None:
+        return command
+    return replace(command, call_digests=submitted_digests(replace(command, input_payload=ordered)))
 
 
 async def _execute_in_order(

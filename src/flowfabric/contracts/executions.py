@@ -140,7 +140,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     They let a repeated key recognise the same arguments in another encoding.
     """
     call_digests: Annotated[tuple[Annotated[bytes, Meta(max_length=256)], ...], Meta(max_length=2)] = ()
-    """The digests of the arguments in a coded input, which the engine cannot read. The codecs add them."""
+    """The digests of the arguments, if the engine cannot compute them: the input is coded, or has a set."""
 
     @property
     def overlaps(self) -> bool:

@@ -82,6 +82,8 @@ def call_digests(payload: bytes, encoding: str | None, names: ArgumentNames | No
 
 def submitted_digests(args: CreateExecutionArgs) -> tuple[bytes, ...]:
     """Return the ``call_digests`` of a submission, with the names that its submitter knows."""
+    if args.call_digests:
+        return args.call_digests
     names = None if args.positional_names is None else ArgumentNames(args.positional_names, {})
     return call_digests(args.input_payload, args.payload_encoding, names)
 

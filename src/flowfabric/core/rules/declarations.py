@@ -114,7 +114,7 @@ def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     agree on them.
     """
     payload, encoding = args.input_payload, args.payload_encoding
-    if coded_header(payload, encoding) is not None:
+    if args.call_digests or coded_header(payload, encoding) is not None:
         return args.call_digests
     if args.positional_names is None and args.declared_parts:
         declarations = declarations_in_force(work, args.namespace, args.execution_kind)

@@ -1,0 +1,52 @@
+"""Sorting the sets in an encoded input, so that equal inputs have equal digests. The stored input is kept."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+from typing import Any, Final
+
+from flowfabric.codec.json_form import fields_of, split_array, split_object, write_json
+from flowfabric.core.payload_marks import ARGUMENTS, without_marks
+from flowfabric.handlers import BoundCall
+
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+
+
+def with_sorted_sets(value: Any, payload: bytes, encoding: str) -> bytes | None:
+    """Return an input's JSON with the items of each set in order, or None if they are in order already.
+
+    A set that cannot be found in the JSON, such as one under a field's alias, keeps its order. At worst, a
+    repeated key then conflicts.
+    """
+    if encoding not in ("json", ARGUMENTS) or b"[" not in payload:
+        return None
+    if isinstance(value, BoundCall):
+        value = value.arguments if encoding == ARGUMENTS else next(iter(value.arguments.values()), None)
+    data = without_marks(payload, encoding).strip()
+    try:
+        ordered = _sorted(value, data)
+    except (ValueError, RecursionError):
+        return None
+    return None if ordered == data else ordered
+
+
+def _sorted(value: Any, data: bytes) -> bytes:
+    if b"[" not in data:
+        return data
+    if data.startswith(b"[") and isinstance(value, (AbstractSet, list, tuple)):
+        is_set = isinstance(value, AbstractSet)
+        if (not is_set and _SCALARS.issuperset(map(type, value))) or len(items := split_array(data)) != len(
+            value
+        ):
+            return data
+        parts = list(map(_sorted, value, items))
+        parts = sorted(parts) if is_set else parts
+        return data if parts == items else b"[%b]" % b",".join(parts)
+    if data.startswith(b"{") and (fields := value if isinstance(value, Mapping) else fields_of(value)):
+        named = {key if isinstance(key, str) else str(key): part for key, part in fields.items()}
+        members = split_object(data)
+        ordered = {name: _sorted(named.get(name), member) for name, member in members.items()}
+        if ordered != members:
+            return b"{%b}" % b",".join(write_json(name) + b":" + member for name, member in ordered.items())
+    return data
