@@ -24,7 +24,8 @@ from flowfabric import (
     Task,
     sync,
 )
-from flowfabric.errors import IdempotencyConflict, InvalidInput
+from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.errors import ExecutionNotFound, IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
 from tests.app.clients import explain, stranger
@@ -459,3 +460,33 @@ async def test_a_submissions_lock_function_that_returns_none_leaves_the_handlers
     single = ff.handler(lock=lambda value: "a", overlap="skip")(slow)
     runs = [await ff.submit(single, number, lock=lambda value: None) for number in (1, 2)]
     assert await results(runs) == [1, 1]
+
+
+@pytest.mark.parametrize("overlap", ["skip", Debounce(5), Batch(9, within=5)], ids=str)
+async def test_a_detached_child_is_retained_until_all_its_submitters_have_ended(ff, sim, overlap):
+    @ff.handler(lock="a", overlap=overlap)
+    async def shared(task: Task, items: list) -> str:
+        await task.sleep(5)
+        return "done"
+
+    @ff.handler
+    async def parent(task: Task, wait: int) -> tuple[str, str]:
+        child = await task.submit(shared, [wait], detach=True)
+        await task.sleep(wait)
+        return await child.result(), child.execution_id
+
+    async def trim():
+        await sim.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
+
+    runs = []
+    for wait in (3_600, 7_200):
+        runs.append(await ff.submit(parent, wait))
+        await sim.advance(1)
+    await sim.advance(60)
+    for run in runs:
+        await trim()
+        result, child_id = await run.result()
+        assert result == "done"
+    await trim()
+    with pytest.raises(ExecutionNotFound):
+        await ff.run(child_id).view()

@@ -364,7 +364,10 @@ class Submissions:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
             if detached_from is not None:
-                commands = [replace(command, submitted_by=detached_from) for command in commands]
+                commands = [
+                    replace(command, submitted_by=detached_from, is_detached_child=True)
+                    for command in commands
+                ]
             own_ids = [
                 execution_id_of(sender.uuid(index), command.lock or command.quota_key)
                 for index, command in enumerate(commands)

@@ -132,6 +132,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution."""
+    is_detached_child: bool = False
+    """Whether retention keeps the execution that ``overlap`` returns until ``submitted_by`` has ended."""
     inherited_fields: Annotated[tuple[Name, ...], Meta(max_length=16)] = ()
     """The fields, here or in the policy, that the handler has supplied. A repeated key ignores them."""
     positional_names: Annotated[tuple[Name, ...], Meta(max_length=256)] | None = None

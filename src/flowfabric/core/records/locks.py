@@ -67,6 +67,8 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """For each merged submission, the tags in which it differs from the execution. Searches match them."""
     key_windows: dict[str, int] = {}
     """The windows of further idempotency keys, by the key's digest."""
+    submitter_ids: tuple[str, ...] = ()
+    """The executions that got this one as a detached child. Retention keeps it until they have ended."""
 
 
 class NewestRun(Record):

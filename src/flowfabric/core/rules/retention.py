@@ -167,10 +167,11 @@ def is_child_of(child: Execution, parent: Execution) -> bool:
 def _has_open_submitter(work: Work, execution: Execution) -> bool:
     """Return whether the execution is a detached child that an unfinished execution may still read.
 
-    The possible readers are the execution that submitted the child, and the forks of that execution.
+    The possible readers are the executions that submitted the child, and their forks.
     """
     link = execution.parent
     readers = [] if link is None or link.depth else [link.execution_id]
+    readers += () if execution.overlap is None else execution.overlap.submitter_ids
     while readers:
         executions = [reader for reader in work.read_all(Execution, readers) if reader is not None]
         if not all(map(is_terminal, executions)):
