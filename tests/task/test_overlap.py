@@ -490,3 +490,40 @@ async def test_a_detached_child_is_retained_until_all_its_submitters_have_ended(
     await trim()
     with pytest.raises(ExecutionNotFound):
         await ff.run(child_id).view()
+
+
+def saver(ff, **options):
+    saved = []
+
+    @ff.handler(lock=lambda text: "a", overlap=Debounce(5, **options))
+    async def save(text: str) -> None:
+        saved.append(text)
+
+    return save, saved
+
+
+@everywhere
+@pytest.mark.parametrize("is_by_name", [False, True])
+async def test_a_queued_submission_keeps_its_place_among_debounced_ones(simulating, is_by_name):
+    ff = FlowFabric(carry={"tenant": tenant})
+    save, saved = saver(ff)
+    tags = {"tenant": "acme"}
+
+    def queue(text):
+        if is_by_name:
+            return stranger(ff)("save", text, tags=tags)
+        return ff.submit(save, text, overlap="queue", tags=tags)
+
+    async with simulating(ff) as sim:
+        await sim.advance(1)
+        await results([await ff.submit(save, "draft", tags=tags), await queue("final")])
+        await results([await queue("old"), await ff.submit(save, "new", tags=tags)])
+    assert saved == ["draft", "final", "old", "new"]
+
+
+async def test_a_debounced_input_does_not_join_a_run_ahead_of_a_queued_one(ff, sim):
+    save, saved = saver(ff, at_most=5)
+    runs = [await ff.submit(save, "1"), await ff.submit(save, "2", overlap="queue")]
+    await sim.advance(1)
+    await results([*runs, await ff.submit(save, "3")])
+    assert saved == ["1", "2", "3"]

@@ -63,6 +63,8 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     """The time at which the previous debounced run is due. This one is due later, with its newer input."""
     earlier_ids: tuple[str, ...] = ()
     """The debounced runs with older inputs that had not begun when this one was opened, the newest first."""
+    input_order: tuple[int, str] = (0, "")
+    """The ``submission_order`` of the submission whose input a debounced run has."""
     merged_tags: tuple[dict[str, str], ...] = ()
     """For each merged submission, the tags in which it differs from the execution. Searches match them."""
     key_windows: dict[str, int] = {}

@@ -34,8 +34,10 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.delay import yield_lease
 from flowfabric.core.rules.rollback.compensations import fail_without_retry
+from flowfabric.core.rules.shared.debounce import queue_behind_debounced
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, request_after
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker
@@ -79,6 +81,9 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     use = request_after(work, execution.forked_lock, args.lock, is_handler_lock=True)
     execution.lock, execution.forked_lock = replace(use, due_since=due_since), None
     yield_lease(work, execution, LOCK)
+    if due_since is not None:
+        declared = declarations_in_force(work, execution.namespace, execution.execution_kind)
+        queue_behind_debounced(work, execution, declared[0].carried_tags if declared else (), is_new=False)
     outcome = LockRequested(execution_id=args.execution_id)
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome

@@ -42,6 +42,13 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.corrections import submission_of
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.shared.debounce import (
+    EARLIER_RUNS_MAX,
+    carried_values,
+    debounced_id,
+    delayed_until,
+    submission_order,
+)
 from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
@@ -76,7 +83,6 @@ if TYPE_CHECKING:
 ALIASES: Final = "/overlap"
 """The suffix of a lock's scope for aliases."""
 CANCELLED_AT_ONCE: Final = 32
-EARLIER_RUNS_MAX: Final = 16
 CLOCK_LAG_MS: Final = 1_000
 """The time allowed between a submitter's reading of the clock and its commit. More only costs another run."""
 SUBMITTERS_MAX: Final = 512
@@ -114,9 +120,9 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
             return [shared]
         apart = f"{_lock_id(args)}/{digest(kind, OverlapAction.CANCEL, repr(carried))}"
         return [apart, shared] if policy.action is OverlapAction.CANCEL else [shared, apart]
-    parts = [kind, policy.action, repr(carried)]
     if policy.action is OverlapAction.DEBOUNCE:
-        return [f"{_lock_id(args)}/{digest(*parts)}"]
+        return [debounced_id(_lock_id(args), kind, carried)]
+    parts = [kind, policy.action, repr(carried)]
     of_format_3 = f"{_lock_id(args)}/{digest(*parts)}"
     parts.append(options_digest(args))
     periods = []
@@ -144,7 +150,7 @@ def _own_newest_id(work: Work, args: CreateExecutionArgs) -> str:
 
 
 def _carried(args: CreateExecutionArgs, tags: dict[str, str]) -> list[tuple[str, str]]:
-    return sorted((tag, tags[tag]) for tag in args.carried_tags if tag in tags)
+    return carried_values(args.carried_tags, tags)
 
 
 def _alias(args: CreateExecutionArgs) -> tuple[str, str]:
@@ -290,7 +296,7 @@ def _create(
     """Add the submission's own execution. ``previous`` is a debounced run that must begin before it."""
     start, behind, earlier_ids = start_time(args) or 0, 0, tuple[str, ...]()
     if previous is not None and previous.overlap is not None:
-        behind = _due_at(previous) or 0
+        behind = delayed_until(previous) or 0
         earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
     use = OverlapUse(
         newest_id=_own_newest_id(work, args),
@@ -301,6 +307,7 @@ def _create(
         due_by=_due_by(policy, max(start, work.now)),
         behind=behind,
         earlier_ids=earlier_ids[:EARLIER_RUNS_MAX],
+        input_order=submission_order(work.now, args.execution_id),
     )
     is_full = 0 < policy.size <= items
     due_at = min(max(start, behind + 1, work.now + (0 if is_full else policy.wait_ms)), SAFE_INTEGER_MAX)
@@ -385,7 +392,9 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
     execution = work.edit(execution)
     set_input(work, execution, args.input_payload, args.payload_encoding, args.input_name)
     _keep_limits(execution, args)
-    execution.overlap = replace(merged, not_before=start)
+    execution.overlap = replace(
+        merged, not_before=start, input_order=submission_order(work.now, args.execution_id)
+    )
     _set_due(work, execution, due_at)
     return True
 
@@ -393,7 +402,7 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
 def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecutionArgs, items: int) -> bool:
     """Append the submission's items if they fit, and make the batch due if it can take no more."""
     assert use.due_by is not None
-    start, was_due_at = start_time(args) or 0, _due_at(execution) or work.now
+    start, was_due_at = start_time(args) or 0, delayed_until(execution) or work.now
     due_at, due_by = max(was_due_at, start), min(use.due_by, max(start, work.now) + use.policy.wait_ms)
     # A batch that is due already, and waits for its lock or a worker, is not postponed again.
     if due_at > work.now and (due_at > due_by or was_due_at <= work.now):
@@ -455,10 +464,10 @@ def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -
 
 def _set_due(work: Work, execution: Execution, due_at: int) -> None:
     """Move the time at which an unbegun execution is due. ``execution`` must be an editable copy."""
-    delayed_until = _due_at(execution)
-    if due_at == delayed_until or (delayed_until is None and due_at <= work.now):
+    was_due_at = delayed_until(execution)
+    if due_at == was_due_at or (was_due_at is None and due_at <= work.now):
         return
-    if delayed_until is None:
+    if was_due_at is None:
         # The execution is in the lock's queue, or holds the lock. It must block no other while it is delayed.
         release_lock(work, execution)
         request_again(work, execution, keep_journal=False)
@@ -470,7 +479,3 @@ def _set_due(work: Work, execution: Execution, due_at: int) -> None:
             if blocker is not None:
                 add_blocker(execution, blocker)
     mark_transition(work, execution)
-
-
-def _due_at(execution: Execution) -> int | None:
-    return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)

@@ -61,6 +61,7 @@ from flowfabric.core.rules.declarations import (
     without_input_check,
 )
 from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.shared.debounce import queue_behind_debounced
 from flowfabric.core.rules.shared.locks import lock_blocker
 from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
 from flowfabric.core.state import is_terminal, public_state
@@ -151,7 +152,10 @@ def create_execution(
     lane = find_lane(work, args.namespace, args.lane_id)
     refuse_submission_in_lane(lane)
     require_reserved(work, args)
-    shown = under_lane(add_execution(work, args), lane)
+    execution = add_execution(work, args)
+    if may_overlap and args.overlap is not None and args.lock is not None:
+        queue_behind_debounced(work, execution, args.carried_tags, is_new=True)
+    shown = under_lane(execution, lane)
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
 
 

@@ -1,0 +1,79 @@
+"""Keeping a run that only queues behind the debounced run of its lock and kind that has an older input."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.ids import partition_of
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.overlap import OverlapAction
+from flowfabric.contracts.states import BlockingReason
+from flowfabric.core.filters import digest
+from flowfabric.core.merges import CLOSED
+from flowfabric.core.records import Execution, NewestRun
+from flowfabric.core.rules.shared.locks import waiting_runs
+from flowfabric.core.rules.shared.transitions import add_blocker, time_blocker
+from flowfabric.core.vocabulary import BlockerKind
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from flowfabric.core.work import Work
+
+EARLIER_RUNS_MAX: Final = 16
+
+
+def carried_values(carried_tags: Iterable[str], tags: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the carried tags that are set, with their values."""
+    return sorted((tag, tags[tag]) for tag in carried_tags if tag in tags)
+
+
+def debounced_id(lock_id: str, kind: str, carried: list[tuple[str, str]]) -> str:
+    """Return the identity of the ``NewestRun`` record that orders debounced runs."""
+    return f"{lock_id}/{digest(kind, OverlapAction.DEBOUNCE, repr(carried))}"
+
+
+def submission_order(at: int, execution_id: str) -> tuple[int, str]:
+    """Return a key that sorts submissions. Generated ids increase within a millisecond."""
+    return at, execution_id.rpartition(":")[2]
+
+
+def delayed_until(execution: Execution) -> int | None:
+    """Return the end of an execution's delay, or None if it is not delayed."""
+    return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)
+
+
+def queue_behind_debounced(
+    work: Work, execution: Execution, carried_tags: Iterable[str], *, is_new: bool
+) -> None:
+    """Make an execution due after a debounced run that has not begun, if that run has the older input.
+
+    ``execution`` must be an editable copy that has just requested its lock: at its creation if ``is_new``,
+    or else at its first claim. A new one in the lock's partition becomes the newest run, so that no later
+    input is merged into the run ahead of it.
+    """
+    carried = carried_values(carried_tags, execution.tags)
+    newest = work.read(NewestRun, debounced_id(execution.lock_id, execution.execution_kind, carried))
+    if newest is None or not waiting_runs(work, [newest.run_id]):
+        return
+    previous = work.execution(newest.run_id)
+    assert execution.lock is not None
+    assert previous.overlap is not None
+    order = submission_order(execution.created_at, execution.execution_id)
+    if not is_new and order < previous.overlap.input_order:
+        return
+    behind = delayed_until(previous) or 0
+    if (delayed_until(execution) or 0) > max(behind, work.now) + 1:
+        return  # Its own delay puts it last, and must not hold later submissions up.
+    execution.lock = replace(execution.lock, due_since=None)
+    if behind:
+        due_at = min(max(behind + 1, delayed_until(execution) or 0), SAFE_INTEGER_MAX)
+        add_blocker(execution, time_blocker(due_at, BlockingReason.WAITING_FOR_DELAY))
+    if is_new and partition_of(execution.execution_id) == partition_of(previous.execution_id):
+        earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
+        execution.overlap = replace(
+            CLOSED, newest_id=newest.newest_id, earlier_ids=earlier_ids[:EARLIER_RUNS_MAX], input_order=order
+        )
+        work.edit(newest).run_id = execution.execution_id
