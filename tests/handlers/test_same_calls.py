@@ -12,7 +12,7 @@ from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.records import KeyReservation, key_for
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.errors import IdempotencyConflict
+from flowfabric.errors import IdempotencyConflict, LaneClosed
 from tests.app.clients import stranger
 from tests.simulations import everywhere, on
 
@@ -158,3 +158,51 @@ def test_reordered_parameters_do_not_make_other_arguments_equal():
     before = call_digests(b'{"a":1,"b":2}', ARGUMENTS, NAMES)
     after = call_digests(b'{"a":2,"b":1}', ARGUMENTS, ArgumentNames(["b", "a"], {}))
     assert not is_same_call(before, after)
+
+
+@everywhere
+async def test_a_submission_that_its_lane_refuses_leaves_its_key_free(ff, simulating):
+    call = ff.handler(ship).bind("lamp", 2)
+    async with simulating(ff):
+        await ff.disable_lane("post")
+        with pytest.raises(LaneClosed):
+            await ff.submit(call, lane="post", idempotency_key="key")
+        assert not (await ff.submit(call, idempotency_key="key")).duplicate
+        await ff.disable_lane("default")
+        assert (await ff.submit(call, idempotency_key="key")).duplicate
+
+
+@on("memory", "http")
+@pytest.mark.parametrize("value", [7, b"raw"])
+async def test_a_key_finds_its_run_after_the_handlers_options_have_changed(ff, simulating, value):
+    async def pay(order: int | bytes) -> None: ...
+
+    async with simulating(ff):
+        first = await ff.submit(ff.handler(timeout=30)(pay), value, idempotency_key="key")
+        for options in ({"timeout": 60}, {"lane": "slow"}, {"priority": 5}, {"deadline": 60}, {}):
+            del ff.handlers["pay"]
+            ff.handler(**options)(pay)
+            for submit in (ff.submit, stranger(ff)):
+                assert (await submit("pay", value, idempotency_key="key")).execution_id == first.execution_id
+        for options in ({"lane": "slow"}, {"priority": 5}, {"tags": {"a": "b"}}):
+            with pytest.raises(IdempotencyConflict):
+                await ff.submit("pay", value, idempotency_key="key", **options)
+
+
+@pytest.mark.parametrize("codec", [None, Encrypt({"k": bytes(32)})])
+async def test_equal_sets_are_one_submission_in_any_order_but_lists_are_not(simulating, codec):
+    ff = FlowFabric(codec=codec)
+
+    @ff.handler
+    async def notify(groups: dict[str, set[int]], order: list[int] | None = None) -> None: ...
+
+    one, other = {"a": set(range(0, 24, 8))}, {"a": set(range(16, -8, -8))}
+    assert list(one["a"]) != list(other["a"])
+    async with simulating(ff):
+        await ff.submit(notify, one, idempotency_key="plain")
+        assert (await ff.submit(notify, other, idempotency_key="plain")).duplicate
+        await ff.submit(notify.bind(one, [1, 2]), idempotency_key="bound")
+        assert (await ff.submit(notify.bind(other, [1, 2]), idempotency_key="bound")).duplicate
+        for call in (notify.bind(one, [2, 1]), notify.bind({"a": {0, 8}}, [1, 2])):
+            with pytest.raises(IdempotencyConflict):
+                await ff.submit(call, idempotency_key="bound")

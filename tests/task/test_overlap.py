@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from datetime import datetime
 from zoneinfo import ZoneInfo
@@ -23,7 +24,8 @@ from flowfabric import (
     Task,
     sync,
 )
-from flowfabric.errors import IdempotencyConflict, InvalidInput
+from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.errors import ExecutionNotFound, IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
 from tests.app.clients import explain, stranger
@@ -426,3 +428,102 @@ async def test_a_batch_and_its_hook_keep_infinity(ff, sim):
     await ff.submit_many(refuse, [[1.0], [math.inf]])
     await sim.advance(1)
     assert seen == [[1.0, math.inf]]
+
+
+async def test_a_handlers_own_thread_submits_with_its_carried_values_and_continues_a_loop():
+    ff, seen = FlowFabric(carry={"tenant": tenant}), []
+
+    @ff.handler(lock="a", overlap="skip")
+    def count(task: SyncTask, number: int) -> None:
+        seen.append((tenant.get(None), number))
+        if number < 2:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(lambda: task.submit(count, number + 1, detach=True)).result()
+
+    async with simulate(ff) as sim:
+        await ff.submit(count, 0, tags={"tenant": "acme"})
+        await sim.advance(1)
+    assert seen == [("acme", 0), ("acme", 1), ("acme", 2)]
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+async def test_cancel_spares_the_runs_with_other_carried_values(is_concurrent):
+    ff = FlowFabric(carry={"tenant": tenant})
+    latest = ff.handler(lock="a", overlap="cancel")(slow)
+    async with simulate(ff):
+        calls = [ff.submit(latest, tags={"tenant": name}) for name in "aba"]
+        runs = await asyncio.gather(*calls) if is_concurrent else [await call for call in calls]
+        assert [(await run.wait()).public_state for run in runs] == ["cancelled", "completed", "completed"]
+
+
+async def test_a_submissions_lock_function_that_returns_none_leaves_the_handlers_lock_and_overlap(ff, sim):
+    single = ff.handler(lock=lambda value: "a", overlap="skip")(slow)
+    runs = [await ff.submit(single, number, lock=lambda value: None) for number in (1, 2)]
+    assert await results(runs) == [1, 1]
+
+
+@pytest.mark.parametrize("overlap", ["skip", Debounce(5), Batch(9, within=5)], ids=str)
+async def test_a_detached_child_is_retained_until_all_its_submitters_have_ended(ff, sim, overlap):
+    @ff.handler(lock="a", overlap=overlap)
+    async def shared(task: Task, items: list) -> str:
+        await task.sleep(5)
+        return "done"
+
+    @ff.handler
+    async def parent(task: Task, wait: int) -> tuple[str, str]:
+        child = await task.submit(shared, [wait], detach=True)
+        await task.sleep(wait)
+        return await child.result(), child.execution_id
+
+    async def trim():
+        await sim.engine.execute_unrestricted([TrimRetentionArgs(retention_ms=0)])
+
+    runs = []
+    for wait in (3_600, 7_200):
+        runs.append(await ff.submit(parent, wait))
+        await sim.advance(1)
+    await sim.advance(60)
+    for run in runs:
+        await trim()
+        result, child_id = await run.result()
+        assert result == "done"
+    await trim()
+    with pytest.raises(ExecutionNotFound):
+        await ff.run(child_id).view()
+
+
+def saver(ff, **options):
+    saved = []
+
+    @ff.handler(lock=lambda text: "a", overlap=Debounce(5, **options))
+    async def save(text: str) -> None:
+        saved.append(text)
+
+    return save, saved
+
+
+@everywhere
+@pytest.mark.parametrize("is_by_name", [False, True])
+async def test_a_queued_submission_keeps_its_place_among_debounced_ones(simulating, is_by_name):
+    ff = FlowFabric(carry={"tenant": tenant})
+    save, saved = saver(ff)
+    tags = {"tenant": "acme"}
+
+    def queue(text):
+        if is_by_name:
+            return stranger(ff)("save", text, tags=tags)
+        return ff.submit(save, text, overlap="queue", tags=tags)
+
+    async with simulating(ff) as sim:
+        await sim.advance(1)
+        await results([await ff.submit(save, "draft", tags=tags), await queue("final")])
+        await results([await queue("old"), await ff.submit(save, "new", tags=tags)])
+    assert saved == ["draft", "final", "old", "new"]
+
+
+async def test_a_debounced_input_does_not_join_a_run_ahead_of_a_queued_one(ff, sim):
+    save, saved = saver(ff, at_most=5)
+    runs = [await ff.submit(save, "1"), await ff.submit(save, "2", overlap="queue")]
+    await sim.advance(1)
+    await results([*runs, await ff.submit(save, "3")])
+    assert saved == ["1", "2", "3"]

@@ -25,6 +25,7 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.options import OPTION_NAMES
 from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.core.call_digests import submitted_digests
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import current_guard, may_pass
@@ -41,6 +42,7 @@ from flowfabric.handlers import (
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
+from flowfabric.handlers.set_order import with_sorted_sets
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     USE_BIND,
@@ -198,6 +200,9 @@ class Submissions:
             delay_until, deadline = (at if at is None else at + now * is_span for at, is_span in times)
         registered = self._known(handler)
         kind = handler if isinstance(handler, str) else handler.kind
+        inherited = (
+            _inherited_fields(options, policy) if registered and options.get("idempotency_key") else ()
+        )
         if registered is not None and registered.policy is not None:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
@@ -222,7 +227,7 @@ class Submissions:
                     "given together with a quota, here or at the handler",
                     rule_is="condition",
                 )
-            lock = lock_for(registered, options, value, payload, encoding)
+            lock, is_handler_lock = _chosen_lock(registered, options, value, payload, encoding)
             command = CreateExecutionArgs(
                 execution_id=_ids.mint(lock or quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
@@ -242,9 +247,14 @@ class Submissions:
             )
             # A flow's members have ids instead of keys.
             if command.idempotency_key or execution_id is not None:
-                command = replace(command, positional_names=positional_names_of(registered, value))
+                command = replace(
+                    command,
+                    positional_names=positional_names_of(registered, value),
+                    inherited_fields=inherited,
+                )
+                command = _with_set_digests(command, value)
             if lock is not None:
-                command = replace(command, lock=lock, is_handler_lock=options.get("lock") is None)
+                command = replace(command, lock=lock, is_handler_lock=is_handler_lock)
             if type(value) is BoundCall or has_computed_lock:
                 command = replace(
                     command, input_name=input_name_of(value), has_computed_lock=has_computed_lock
@@ -340,8 +350,11 @@ class Submissions:
         options: SubmitOptions,
         *,
         is_many: bool = False,
+        detached_from: str | None = None,
     ) -> list[Run[Any]]:
         """Submit executions from inside a handler, and record the outcome as a single journal entry.
+
+        ``detached_from`` is the submitter of a detached child, which a thread's context may not tell.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored.
@@ -350,6 +363,11 @@ class Submissions:
         async def create(sender: Sender) -> list[tuple[str, bool]]:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
+            if detached_from is not None:
+                commands = [
+                    replace(command, submitted_by=detached_from, is_detached_child=True)
+                    for command in commands
+                ]
             own_ids = [
                 execution_id_of(sender.uuid(index), command.lock or command.quota_key)
                 for index, command in enumerate(commands)
@@ -448,7 +466,7 @@ class Submissions:
         if options.get("lock") is None and (registered is None or registered.lock is None):
             return None
         encoded = encode_by_name(None, value) if registered is None else registered.encode_input(value)
-        return lock_for(registered, options, value, *encoded)
+        return _chosen_lock(registered, options, value, *encoded)[0]
 
     def result_type(self, handler: Handler[..., Any] | str) -> Any:
         """Return a handler's result type, or ``Any`` for a kind that this app has no handler for."""
@@ -458,6 +476,14 @@ class Submissions:
     def _known(self, handler: Handler[..., Any] | str) -> Handler[..., Any] | None:
         require_handler(handler)
         return self._handlers.get(handler) if isinstance(handler, str) else handler
+
+
+def _chosen_lock(
+    handler: Handler[..., Any] | None, options: SubmitOptions, value: Any, payload: bytes, encoding: str
+) -> tuple[str | None, bool]:
+    """Return the submission's own lock or else its handler's, and whether it is the handler's."""
+    own = None if options.get("lock") is None else lock_for(handler, options, value, payload, encoding)
+    return (lock_for(handler, {}, value, payload, encoding), True) if own is None else (own, False)
 
 
 def lock_for(
@@ -470,6 +496,14 @@ def lock_for(
     if given is None:
         return None if handler is None or handler.lock is None else handler.lock_of(payload, encoding)
     return submitted_lock(given, None if handler is None else handler.parameters, value, payload, encoding)
+
+
+def _with_set_digests(command: CreateExecutionArgs, value: Any) -> CreateExecutionArgs:
+    """Add the digests of an input with sets, which the engine cannot tell from lists."""
+    ordered = with_sorted_sets(value, command.input_payload, command.payload_encoding or "json")
+    if ordered is None:
+        return command
+    return replace(command, call_digests=submitted_digests(replace(command, input_payload=ordered)))
 
 
 async def _execute_in_order(
@@ -505,6 +539,17 @@ def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPar
         *(() if lane else (DeclaredPart.LANE,)),
         *((DeclaredPart.PRIORITY,) if priority is None else ()),
     )
+
+
+def _inherited_fields(options: SubmitOptions, policy: ExecutionPolicy | None) -> tuple[str, ...]:
+    """Return the fields that a submission leaves to its handler. ``policy`` is the submission's own."""
+    given = {
+        "lane_id": options.get("lane") or None,
+        "priority": options.get("priority"),
+        "quota_key": options.get("quota_key"),
+        **{name: getattr(policy, name, None) for name in SUBMISSION_TIME_FIELDS},
+    }
+    return tuple(name for name, value in given.items() if value is None)
 
 
 def require_options_for_many(options: SubmitOptions) -> None:

@@ -132,13 +132,17 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution."""
+    is_detached_child: bool = False
+    """Whether retention keeps the execution that ``overlap`` returns until ``submitted_by`` has ended."""
+    inherited_fields: Annotated[tuple[Name, ...], Meta(max_length=16)] = ()
+    """The fields, here or in the policy, that the handler has supplied. A repeated key ignores them."""
     positional_names: Annotated[tuple[Name, ...], Meta(max_length=256)] | None = None
     """The handler's positional parameters, if the submitter knows that a plain input lists the arguments.
 
     They let a repeated key recognise the same arguments in another encoding.
     """
     call_digests: Annotated[tuple[Annotated[bytes, Meta(max_length=256)], ...], Meta(max_length=2)] = ()
-    """The digests of the arguments in a coded input, which the engine cannot read. The codecs add them."""
+    """The digests of the arguments, if the engine cannot compute them: the input is coded, or has a set."""
 
     @property
     def overlaps(self) -> bool:

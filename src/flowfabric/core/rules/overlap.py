@@ -42,6 +42,13 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.corrections import submission_of
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.shared.debounce import (
+    EARLIER_RUNS_MAX,
+    carried_values,
+    debounced_id,
+    delayed_until,
+    submission_order,
+)
 from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
@@ -59,6 +66,7 @@ from flowfabric.core.rules.shared.transitions import (
 )
 from flowfabric.core.rules.submissions import (
     add_execution,
+    deadline_of,
     find_existing,
     request_digest,
     require_reserved,
@@ -75,9 +83,10 @@ if TYPE_CHECKING:
 ALIASES: Final = "/overlap"
 """The suffix of a lock's scope for aliases."""
 CANCELLED_AT_ONCE: Final = 32
-EARLIER_RUNS_MAX: Final = 16
 CLOCK_LAG_MS: Final = 1_000
 """The time allowed between a submitter's reading of the clock and its commit. More only costs another run."""
+SUBMITTERS_MAX: Final = 512
+"""The number of submitters that a run is retained for. It is retained for later ones while they wait."""
 DEADLINE_SLOTS: Final = 4
 """The number of batches that are open at once and differ only in their deadlines."""
 
@@ -101,13 +110,19 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
 
     Each set of options has its own open batch, and so has each period of start times. Neighbouring periods
     are included, so that their boundaries separate no submissions. Debounced runs share one record whatever
-    their options are, because they must stay in order.
+    their options are, because they must stay in order. ``cancel`` has a record for each set of carried
+    values, and ``skip`` one for all; each also looks at the other's.
     """
-    policy, parts = args.overlap, [args.execution_kind]
-    if policy is not None and policy.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
-        parts += [policy.action, repr(_carried(args, args.tags))]
-    if policy is None or policy.action is not OverlapAction.BATCH:
-        return [f"{_lock_id(args)}/{digest(*parts)}"]
+    policy, kind, carried = args.overlap, args.execution_kind, _carried(args, args.tags)
+    if policy is None or policy.action not in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
+        shared = f"{_lock_id(args)}/{digest(kind)}"
+        if policy is None or not carried:
+            return [shared]
+        apart = f"{_lock_id(args)}/{digest(kind, OverlapAction.CANCEL, repr(carried))}"
+        return [apart, shared] if policy.action is OverlapAction.CANCEL else [shared, apart]
+    if policy.action is OverlapAction.DEBOUNCE:
+        return [debounced_id(_lock_id(args), kind, carried)]
+    parts = [kind, policy.action, repr(carried)]
     of_format_3 = f"{_lock_id(args)}/{digest(*parts)}"
     parts.append(options_digest(args))
     periods = []
@@ -122,7 +137,9 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
 
 def _own_newest_id(work: Work, args: CreateExecutionArgs) -> str:
     """Return the ``NewestRun`` record for a new execution: a free one, or that of the oldest execution."""
-    identities = _newest_ids(args, work.now)[: 1 if args.execution_deadline_at is None else DEADLINE_SLOTS]
+    is_batch = args.overlap is not None and args.overlap.action is OverlapAction.BATCH
+    slots = DEADLINE_SLOTS if is_batch and args.execution_deadline_at is not None else 1
+    identities = _newest_ids(args, work.now)[:slots]
 
     def opened_at(identity: str) -> int:
         newest = work.read(NewestRun, identity)
@@ -133,7 +150,7 @@ def _own_newest_id(work: Work, args: CreateExecutionArgs) -> str:
 
 
 def _carried(args: CreateExecutionArgs, tags: dict[str, str]) -> list[tuple[str, str]]:
-    return sorted((tag, tags[tag]) for tag in args.carried_tags if tag in tags)
+    return carried_values(args.carried_tags, tags)
 
 
 def _alias(args: CreateExecutionArgs) -> tuple[str, str]:
@@ -175,10 +192,12 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     for other in others:
         if _is_absorbed(work, submission, other, items):
             _leave_alias(work, submission, other)
+            _note_submitter(work, submission, other.execution_id)
             return Overlapped(result=ExecutionDuplicate(execution_id=other.execution_id))
     left = _cancel(work, others, _own_id(submission)) if policy.action is OverlapAction.CANCEL else ()
     is_next = policy.action is OverlapAction.DEBOUNCE and others and not others[0].lease_epoch
     execution = _create(work, submission, policy, items, previous=others[0] if is_next else None)
+    _note_submitter(work, submission, execution.execution_id)
     state = public_state(under_lane(execution, lane))
     created = ExecutionCreated(execution_id=execution.execution_id, public_state=state)
     return Overlapped(result=created, to_cancel=left)
@@ -213,12 +232,26 @@ def _leave_alias(work: Work, args: CreateExecutionArgs, execution: Execution) ->
         )
 
 
+def _note_submitter(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
+    """Record the submitter of a detached child in the execution that it gets, if this commit can write it."""
+    if not (args.is_detached_child and args.submitted_by):
+        return
+    execution = work.execution(execution_id)
+    use = execution.overlap or CLOSED
+    is_local = partition_of(execution_id) == partition_of(_own_id(args))
+    if is_local and args.submitted_by not in use.submitter_ids and len(use.submitter_ids) < SUBMITTERS_MAX:
+        work.edit(execution).overlap = replace(use, submitter_ids=(*use.submitter_ids, args.submitted_by))
+
+
 def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
     """Return the unfinished executions that the submission overlaps, the newest one first.
 
-    An execution that is rolling back does not count, because it will not do its work.
+    An execution that is rolling back does not count, because it will not do its work. For ``cancel``,
+    neither does one with other carried values.
     """
     submission = args.submission
+    cancels = submission.overlap is not None and submission.overlap.action is OverlapAction.CANCEL
+    carried = _carried(submission, submission.tags)
     records = work.read_all(NewestRun, _newest_ids(submission, work.now))
     ids = dict.fromkeys((*(newest.run_id for newest in records if newest is not None), *args.open_ids))
     ids.pop(submission.submitted_by or "", None)
@@ -230,6 +263,7 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
         and execution.rollback is None
         and execution.lock is not None
         and (execution.lock_id, execution.execution_kind) == (_lock_id(submission), submission.execution_kind)
+        and not (cancels and _carried(submission, execution.tags) != carried)
     ]
 
 
@@ -262,7 +296,7 @@ def _create(
     """Add the submission's own execution. ``previous`` is a debounced run that must begin before it."""
     start, behind, earlier_ids = start_time(args) or 0, 0, tuple[str, ...]()
     if previous is not None and previous.overlap is not None:
-        behind = _due_at(previous) or 0
+        behind = delayed_until(previous) or 0
         earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
     use = OverlapUse(
         newest_id=_own_newest_id(work, args),
@@ -273,6 +307,7 @@ def _create(
         due_by=_due_by(policy, max(start, work.now)),
         behind=behind,
         earlier_ids=earlier_ids[:EARLIER_RUNS_MAX],
+        input_order=submission_order(work.now, args.execution_id),
     )
     is_full = 0 < policy.size <= items
     due_at = min(max(start, behind + 1, work.now + (0 if is_full else policy.wait_ms)), SAFE_INTEGER_MAX)
@@ -349,7 +384,7 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
         return False
     latest = SAFE_INTEGER_MAX if policy.at_most_ms is None else execution.created_at + policy.at_most_ms
     due_at = min(max(start, use.behind + 1, min(work.now + policy.wait_ms, latest)), SAFE_INTEGER_MAX)
-    deadlines = _deadlines(execution, args)
+    deadlines = _deadlines(work, execution, args)
     if deadlines and (deadlines[0] <= due_at or not _are_close(work, execution, deadlines)):
         return False
     if (merged := _merged(args, execution, use)) is None:
@@ -357,7 +392,9 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
     execution = work.edit(execution)
     set_input(work, execution, args.input_payload, args.payload_encoding, args.input_name)
     _keep_limits(execution, args)
-    execution.overlap = replace(merged, not_before=start)
+    execution.overlap = replace(
+        merged, not_before=start, input_order=submission_order(work.now, args.execution_id)
+    )
     _set_due(work, execution, due_at)
     return True
 
@@ -365,12 +402,12 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
 def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecutionArgs, items: int) -> bool:
     """Append the submission's items if they fit, and make the batch due if it can take no more."""
     assert use.due_by is not None
-    start, was_due_at = start_time(args) or 0, _due_at(execution) or work.now
+    start, was_due_at = start_time(args) or 0, delayed_until(execution) or work.now
     due_at, due_by = max(was_due_at, start), min(use.due_by, max(start, work.now) + use.policy.wait_ms)
     # A batch that is due already, and waits for its lock or a worker, is not postponed again.
     if due_at > work.now and (due_at > due_by or was_due_at <= work.now):
         return False
-    if deadlines := _deadlines(execution, args):
+    if deadlines := _deadlines(work, execution, args):
         # The batch gets the earliest deadline, which must not expire items that would have started in time.
         is_harmful = deadlines[0] <= due_at and (due_at < deadlines[-1] or due_at > was_due_at)
         if is_harmful or not _are_close(work, execution, deadlines):
@@ -394,9 +431,9 @@ def _append(work: Work, execution: Execution, use: OverlapUse, args: CreateExecu
     return fits
 
 
-def _deadlines(execution: Execution, args: CreateExecutionArgs) -> list[int]:
+def _deadlines(work: Work, execution: Execution, args: CreateExecutionArgs) -> list[int]:
     """Return the deadlines of an execution and of a submission, the earlier one first."""
-    return sorted(at for at in (execution.deadline_at, args.execution_deadline_at) if at is not None)
+    return sorted(at for at in (execution.deadline_at, deadline_of(work.now, args)) if at is not None)
 
 
 def _are_close(work: Work, execution: Execution, deadlines: list[int]) -> bool:
@@ -405,14 +442,17 @@ def _are_close(work: Work, execution: Execution, deadlines: list[int]) -> bool:
     Equal relative deadlines differ by the execution's age. The later one keeps at least half of its time.
     """
     slack_ms = min(work.now - execution.created_at, (deadlines[-1] - work.now) // 2)
-    return deadlines[-1] - deadlines[0] <= slack_ms + CLOCK_LAG_MS
+    # A policy's deadline counts from the commit, so no submitter has read the clock for it.
+    lag_ms = 0 if execution.submitted_deadline_at is None else CLOCK_LAG_MS
+    return deadlines[-1] - deadlines[0] <= slack_ms + lag_ms
 
 
 def _keep_limits(execution: Execution, args: CreateExecutionArgs) -> None:
     """Keep the earlier deadline, and the fact that a correction needs a new lock."""
     execution.has_computed_lock |= args.has_computed_lock
     if args.execution_deadline_at is not None:
-        execution.deadline_at = execution.submitted_deadline_at = _deadlines(execution, args)[0]
+        earlier = min(execution.deadline_at or SAFE_INTEGER_MAX, args.execution_deadline_at)
+        execution.deadline_at = execution.submitted_deadline_at = earlier
 
 
 def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -> tuple[bytes, str | None]:
@@ -424,10 +464,10 @@ def _joined(first: tuple[bytes, str | None], second: tuple[bytes, str | None]) -
 
 def _set_due(work: Work, execution: Execution, due_at: int) -> None:
     """Move the time at which an unbegun execution is due. ``execution`` must be an editable copy."""
-    delayed_until = _due_at(execution)
-    if due_at == delayed_until or (delayed_until is None and due_at <= work.now):
+    was_due_at = delayed_until(execution)
+    if due_at == was_due_at or (was_due_at is None and due_at <= work.now):
         return
-    if delayed_until is None:
+    if was_due_at is None:
         # The execution is in the lock's queue, or holds the lock. It must block no other while it is delayed.
         release_lock(work, execution)
         request_again(work, execution, keep_journal=False)
@@ -439,7 +479,3 @@ def _set_due(work: Work, execution: Execution, due_at: int) -> None:
             if blocker is not None:
                 add_blocker(execution, blocker)
     mark_transition(work, execution)
-
-
-def _due_at(execution: Execution) -> int | None:
-    return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)
