@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import replace
-from inspect import isroutine
+from dataclasses import dataclass, replace
+from inspect import currentframe, getclosurevars, isroutine
 from types import GenericAlias
-from typing import Any, Union
+from typing import Any, Generic, TypeVar, Union
 
 from pydantic import ValidationError
 from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, TextOutput, ToolOutput
@@ -21,10 +21,21 @@ from pydantic_ai.output import OutputContext
 from flowfabric.codec import Unencodable, require_result_type
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
 from flowfabric.task.integration import is_recordable, return_type
 
+T = TypeVar("T")
+
 log = logging.getLogger("flowfabric.worker")
+
+
+@dataclass
+class _WithUsage(Generic[T]):
+    """The result of a step that has added to the agent's usage."""
+
+    outputs: T
+    usage: dict[str, Any]
 
 
 def needs_step(ctx: RunContext[Any], output: OutputContext) -> bool:
@@ -43,10 +54,11 @@ async def process_in_step(
     """Return the recorded output, or process and record the output if there is no record yet."""
     returns = _recorded_type(ctx, output)
     processed: list[Any] = []
+    usage = StepUsage(_processing_contexts())
 
     async def step() -> Any:
         """Return a list containing the output, or an empty list if the output cannot be recorded."""
-        with marking_final_errors(), using(replace(current_context(), is_in_step=True)):
+        with marking_final_errors(), using(replace(current_context(), is_in_step=True)), usage.measuring():
             try:
                 processed[:] = [await process()]
             except (ModelRetry, ToolRetryError, ValidationError) as error:
@@ -54,19 +66,41 @@ async def process_in_step(
                 mark_final(error)
                 raise
         if is_recordable(name, processed, returns):
-            return processed
+            return _WithUsage(processed, usage.added) if usage.added else processed
         log.warning(
             "%s is a %s, which cannot be recorded, so it is computed again whenever the handler re-runs. "
             "Annotate the output function with a return type that can be represented as JSON.",
             name,
             type(processed[0]).__name__,
         )
+        usage.add(usage.added)  # A re-run adds it by processing the output again.
         return []
 
-    step.__annotations__["return"] = returns
+    step.__annotations__["return"] = returns | _WithUsage[returns]  # type: ignore[valid-type]
     with tool_call_branch(ctx):
-        outputs = await current_context().task.step(name, step) or processed
+        try:
+            recorded = await current_context().task.step(name, step)
+        except Exception as error:
+            usage.add_from(error)
+            raise
+        if isinstance(recorded, _WithUsage):
+            usage.add(recorded.usage)
+            recorded = recorded.outputs
+        outputs = recorded or processed
         return outputs[0] if outputs else await process()
+
+
+def _processing_contexts() -> list[object]:
+    """Return objects that include the run contexts of the output function and the validators.
+
+    Pydantic AI has no public way to reach them, because it gives a capability only a copy.
+    """
+    frame = currentframe()
+    while frame is not None and frame.f_code.co_name != "run_output_process_hooks":
+        frame = frame.f_back
+    names = {} if frame is None else frame.f_locals
+    captured = getclosurevars(names["do_process"]).nonlocals if "do_process" in names else {}
+    return [names.get("run_context"), *captured.values()]
 
 
 def _recorded_type(ctx: RunContext[Any], output: OutputContext) -> Any:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, TypeVar
 
+from pydantic_ai import RunContext
 from pydantic_ai.durable_exec import (
     BoundDurableOperation,
     DurableOperation,
@@ -33,6 +36,7 @@ from pydantic_ai.exceptions import (
 
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.task.integration import Integration, PaidCall
 
 P = TypeVar("P")
@@ -55,6 +59,11 @@ _REFUSALS: Final = (
     ModelQuotaExceededError,
     ModelUnavailableError,
 )
+_ADDED_USAGE: Final = "flowfabric_usage"
+"""The key that marks a recorded result as wrapped, together with the usage that its step has added."""
+
+_params: Final[ContextVar[Any]] = ContextVar("flowfabric_operation")
+"""The parameters of the current operation, which Pydantic AI does not pass to ``execute``."""
 
 
 class StepBackend(JournalCallableOperationBackend[None]):
@@ -69,7 +78,13 @@ class StepBackend(JournalCallableOperationBackend[None]):
     ) -> object:
         """Return an operation's recorded result, or run the operation and record its result."""
         context, has_run = current_context(), False
+        params = _params.get()
+        usage = StepUsage([_context_in(params)[1]])
         is_paid = isinstance(operation_id, (ModelRequestId, ModelCompactMessagesId))
+
+        async def measured() -> Any:
+            with usage.measuring():
+                return await body()
 
         async def step() -> Any:
             nonlocal has_run
@@ -79,17 +94,26 @@ class StepBackend(JournalCallableOperationBackend[None]):
                 using(replace(context, is_in_step=True)),
                 agent_branch("body") if context.has_old_names else nullcontext(),
             ):
-                if not is_paid:
-                    return await body()
-                reserve = None if context.reserve_tokens is None else {"tokens": context.reserve_tokens}
-                async with Integration(context.task).paid_call(name, reserve) as paid:
-                    return await _metered(body, paid)
+                if is_paid:
+                    reserve = None if context.reserve_tokens is None else {"tokens": context.reserve_tokens}
+                    async with Integration(context.task).paid_call(name, reserve) as paid:
+                        result = await _metered(measured, paid)
+                else:
+                    result = await measured()
+            return {_ADDED_USAGE: usage.added, "result": result} if usage.added else result
 
         try:
-            return await context.task.step(name, step)
+            recorded = await context.task.step(name, step)
+        except Exception as error:
+            usage.add_from(error)
+            raise
         finally:
             # Report whether the step ran, so that Pydantic AI leaves recorded steps out of spans and metrics.
             record_durable_unit(executed=has_run)
+        if isinstance(recorded, dict) and _ADDED_USAGE in recorded:
+            usage.add(recorded[_ADDED_USAGE])
+            return recorded["result"]
+        return recorded
 
 
 @dataclass
@@ -101,8 +125,22 @@ class _InToolCall(Generic[P, W, R]):
         return self.bound.operation
 
     async def __call__(self, params: P, *, config: object | None = None) -> R:
-        with tool_call_branch(getattr(params, "ctx", None) or getattr(params, "run_context", None)):
-            return await self.bound(params, config=config)
+        field, ctx = _context_in(params)
+        if ctx is not None:  # `StepUsage` needs a context of its own
+            params = replace(params, **{field: copy(ctx)})  # type: ignore[type-var]
+        token = _params.set(params)
+        try:
+            with tool_call_branch(ctx):
+                return await self.bound(params, config=config)
+        finally:
+            with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+                _params.reset(token)
+
+
+def _context_in(params: Any) -> tuple[str, RunContext[Any] | None]:
+    """Return the name of the field that has an operation's run context, and that context."""
+    field = "ctx" if hasattr(params, "ctx") else "run_context"
+    return field, getattr(params, field, None)
 
 
 @contextmanager
