@@ -96,6 +96,35 @@ async def test_a_validator_runs_once_for_each_response(ff, sim):
     assert len(checked) == 2
 
 
+@pytest.mark.parametrize("refusal", ["retry", "invalid"])
+@pytest.mark.parametrize("kind", ["text", "tool", "text function", "tool function"])
+async def test_every_run_has_the_same_feedback_in_its_history(ff, sim, kind, refusal):
+    seen, refusals, hint = [], [refusal], "use token=abcdefgh12345 again"
+
+    def check(title):
+        if not refusals:
+            return title
+        if refusals.pop() == "retry":
+            raise ModelRetry(hint)
+        return Ticket.model_validate({"title": [hint]})
+
+    def checked(title: str) -> str:
+        return check(title)
+
+    types = {"text": str, "tool": Ticket, "text function": TextOutput(checked), "tool function": checked}
+    agent = agent_for(types[kind])
+    if "function" not in kind:
+        agent.output_validator(check)
+
+    @ff.handler(version=1)
+    async def desk(task: Task) -> None:
+        seen.append((await run_agent(task, agent, "hi")).all_messages()[2].parts[0].content)
+        await task.sleep(60)
+
+    await (await ff.submit(desk)).result()
+    assert (hint in str(seen[0]), seen[1:]) == (True, seen[:1])
+
+
 async def test_an_output_function_may_hand_over_to_another_agent(ff, sim):
     calls = []
     inner = scripted(calls, ["price a"], name="inner")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from inspect import currentframe, getclosurevars, isroutine
 from types import GenericAlias
@@ -17,10 +18,12 @@ from pydantic import ValidationError
 from pydantic_ai import ModelRetry, NativeOutput, PromptedOutput, RunContext, TextOutput, ToolOutput
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.output import OutputContext
+from pydantic_core import PydanticCustomError, to_jsonable_python
 
 from flowfabric.codec import Unencodable, require_result_type
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import current_context, tool_call_branch, using
+from flowfabric.integrations.pydantic_ai.error_data import attach, detach
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
 from flowfabric.task.integration import is_recordable, return_type
@@ -64,6 +67,7 @@ async def process_in_step(
             except (ModelRetry, ToolRetryError, ValidationError) as error:
                 # These errors ask the model to try again, so the step itself must not be retried.
                 mark_final(error)
+                attach(error, "feedback", _feedback_of(error))
                 raise
         if is_recordable(name, processed, returns):
             return _WithUsage(processed, usage.added) if usage.added else processed
@@ -82,12 +86,48 @@ async def process_in_step(
             recorded = await current_context().task.step(name, step)
         except Exception as error:
             usage.add_from(error)
+            _restore_feedback(error)
             raise
         if isinstance(recorded, _WithUsage):
             usage.add(recorded.usage)
             recorded = recorded.outputs
         outputs = recorded or processed
         return outputs[0] if outputs else await process()
+
+
+def _feedback_of(error: Exception) -> Any:
+    """Return the JSON form of what an error tells the model."""
+    content: Any = None
+    if isinstance(error, ModelRetry):
+        content = error.message
+    elif isinstance(error, ToolRetryError):
+        content = error.tool_retry.content
+    elif isinstance(error, ValidationError):
+        content = error.errors(include_url=False, include_context=False)
+    with suppress(ValueError):  # such as for bytes that are no text
+        return to_jsonable_python(content, serialize_unknown=True)
+    return None
+
+
+def _restore_feedback(error: Exception) -> None:
+    """Undo the masking of a stored error's feedback, so that the agent's history is the same in every run.
+
+    Raises:
+        ValidationError: the replacement of such an error, which cannot be changed.
+    """
+    feedback = detach(error, "feedback")
+    if feedback is None or feedback == _feedback_of(error):
+        return
+    if isinstance(error, ModelRetry):
+        error.message = feedback
+    elif isinstance(error, ToolRetryError):
+        error.tool_retry = replace(error.tool_retry, content=feedback)
+    elif isinstance(error, ValidationError):
+        lines: list[Any] = [
+            line | {"type": PydanticCustomError(line["type"], line["msg"]), "loc": tuple(line["loc"])}
+            for line in feedback
+        ]
+        raise ValidationError.from_exception_data(error.title, lines) from error
 
 
 def _processing_contexts() -> list[object]:
