@@ -4,9 +4,10 @@ from contextlib import suppress
 
 import pytest
 from pydantic import BaseModel
-from pydantic_ai import Agent, ModelRetry, RunContext, TextOutput, UsageLimits
+from pydantic_ai import Agent, BinaryContent, BinaryImage, ModelRetry, RunContext, TextOutput, UsageLimits
+from pydantic_ai.capabilities import FileUnderstanding, ImageGeneration, XSearch
 from pydantic_ai.exceptions import UsageLimitExceeded
-from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.messages import FilePart, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage, RunUsage
 
@@ -114,3 +115,27 @@ async def test_output_functions_and_validators_add_the_usage_of_their_delegate(f
 
     usage, counted = await usage_in_two_runs(ff, outer, agents=agents)
     assert usage.total_tokens == counted == agents * (220 if is_checked else 110)
+
+
+@pytest.mark.parametrize("options", [{}, {"id": "eyes"}], ids=["default", "renamed"])
+async def test_the_descriptions_of_files_count(ff, sim, options):
+    capability = FileUnderstanding(fallback_subagent_model=model(500), **options)
+    agent = durable("agent", model(10, profile={"supports_image_input": False}), capability)
+    files = [BinaryContent(data, media_type="image/png") for data in (b"a", b"b")]
+    usage, counted = await usage_in_two_runs(ff, agent, ["hi", *files], reserve_tokens=2_000)
+    assert (usage.total_tokens, counted) == (1_010, 1_010)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(None, 520), (100, 510)])
+@pytest.mark.parametrize("tool", ["generate_image", "x_search"])
+async def test_the_subagent_of_a_built_in_tool_counts_even_if_it_fails(ff, sim, tool, limit, expected):
+    if tool == "x_search":
+        capability, arguments = XSearch(fallback_subagent_model=model(500)), {"query": "a"}
+    else:
+        image = FilePart(BinaryImage(b"a", media_type="image/png"))
+        painter = model(500, image, profile={"supports_image_output": True})
+        capability, arguments = ImageGeneration(fallback_subagent_model=painter), {"prompt": "a"}
+    asking = model(10, ToolCallPart(tool, arguments), profile={"supported_native_tools": frozenset()})
+    limits = UsageLimits(total_tokens_limit=limit)
+    usage, counted = await usage_in_two_runs(ff, durable("agent", asking, capability), usage_limits=limits)
+    assert (usage.total_tokens, counted) == (expected, expected)

@@ -8,16 +8,20 @@ from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from pydantic_ai import RunContext
+from pydantic_ai.capabilities import FileUnderstanding
 from pydantic_ai.durable_exec import (
     BoundDurableOperation,
+    CapabilityOperationId,
     DurableOperation,
     DurableOperationId,
     JournalCallableOperationBackend,
     ModelCompactMessagesId,
     ModelRequestId,
+    ToolsetCallToolId,
     is_non_retryable,
     record_durable_unit,
 )
@@ -42,6 +46,7 @@ from flowfabric.task.integration import Integration, PaidCall
 P = TypeVar("P")
 W = TypeVar("W")
 R = TypeVar("R")
+_Request = Callable[[], Awaitable[Any]]
 
 REJECTED: Final = frozenset(range(400, 500)) - {408, 409, 425, 429}
 """The HTTP status codes of permanent errors, for which a retry would get the same response."""
@@ -59,6 +64,13 @@ _REFUSALS: Final = (
     ModelQuotaExceededError,
     ModelUnavailableError,
 )
+_PAID_TOOLS: Final = (
+    "pydantic_ai.capabilities.image_generation",
+    "pydantic_ai.common_tools.image_generation",
+    "pydantic_ai.common_tools.x_search",
+)
+"""The modules of Pydantic AI's own tools that ask a model."""
+_REMEDY: Final = "Give run_agent a reserve_tokens=."
 _ADDED_USAGE: Final = "flowfabric_usage"
 """The key that marks a recorded result as wrapped, together with the usage that its step has added."""
 
@@ -80,7 +92,7 @@ class StepBackend(JournalCallableOperationBackend[None]):
         context, has_run = current_context(), False
         params = _params.get()
         usage = StepUsage([_context_in(params)[1]])
-        is_paid = isinstance(operation_id, (ModelRequestId, ModelCompactMessagesId))
+        meter = _meter_for(operation_id, params, usage)
 
         async def measured() -> Any:
             with usage.measuring():
@@ -94,10 +106,10 @@ class StepBackend(JournalCallableOperationBackend[None]):
                 using(replace(context, is_in_step=True)),
                 agent_branch("body") if context.has_old_names else nullcontext(),
             ):
-                if is_paid:
+                if meter is not None:
                     reserve = None if context.reserve_tokens is None else {"tokens": context.reserve_tokens}
                     async with Integration(context.task).paid_call(name, reserve) as paid:
-                        result = await _metered(measured, paid)
+                        result = await meter(measured, paid)
                 else:
                     result = await measured()
             return {_ADDED_USAGE: usage.added, "result": result} if usage.added else result
@@ -161,15 +173,66 @@ def _is_final(error: BaseException) -> bool:
     return is_rejected or isinstance(error, ModelRequestRejectedError) or is_non_retryable(error)
 
 
-async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any:
-    """Make a model request, and tell the meter what it has cost."""
+def _meter_for(
+    operation_id: DurableOperationId, params: Any, usage: StepUsage
+) -> Callable[[_Request, PaidCall], Awaitable[Any]] | None:
+    """Return the function that runs and counts an operation in which Pydantic AI asks a model, or None."""
+    if isinstance(operation_id, (ModelRequestId, ModelCompactMessagesId)):
+        return _metered
+    if isinstance(operation_id, CapabilityOperationId) and operation_id.operation == "describe":
+        capability = params.run_context.capabilities.get(operation_id.capability_id)
+        if isinstance(capability, FileUnderstanding) or operation_id.capability_id == FileUnderstanding.id:
+            return _metered_description
+    schema = getattr(getattr(getattr(params, "tool", None), "call_func", None), "__self__", None)
+    function = getattr(schema, "function", None)
+    if isinstance(operation_id, ToolsetCallToolId) and getattr(function, "__module__", "") in _PAID_TOOLS:
+        return partial(_metered_tool, usage)
+    return None
+
+
+async def _metered_description(request: _Request, paid: PaidCall) -> Any:
+    """Run the subagent of ``FileUnderstanding``, which returns its usage. It only downloads a text file."""
+    result = await _sent(request, paid)
+    _, usage = result["value"]
+    if usage["requests"]:
+        _count_subagent(usage, paid)
+    else:
+        paid.was_free()
+    return result
+
+
+async def _metered_tool(usage: StepUsage, request: _Request, paid: PaidCall) -> Any:
+    """Run a built-in tool that asks a model, and adds any usage that it knows to the agent's."""
     try:
-        result = await request()
+        result = await _sent(request, paid)
+    finally:
+        paid.cost_at_least(tokens=_tokens_of(usage.added))
+    _count_subagent(usage.added, paid)
+    return result
+
+
+def _count_subagent(usage: dict[str, Any], paid: PaidCall) -> None:
+    if usage.get("output_tokens"):
+        paid.count(lambda: {"tokens": _tokens_of(usage)})
+    else:
+        paid.cost_at_least(tokens=_tokens_of(usage))
+        paid.lacks_usage(_REMEDY)
+
+
+async def _sent(request: _Request, paid: PaidCall) -> Any:
+    """Return a request's result. If it fails, tell the meter what it has cost."""
+    try:
+        return await request()
     except (Exception, asyncio.CancelledError) as error:
         if _has_cost_nothing(error):
             paid.was_free()
         paid.cost_at_least(tokens=_tokens_billed_before(error))
         raise
+
+
+async def _metered(request: _Request, paid: PaidCall) -> Any:
+    """Make a model request, and tell the meter what it has cost."""
+    result = await _sent(request, paid)
     # The result is either the response itself, or a wrapper that holds the response and further details.
     response = result.get("response", result)
     # A `FallbackModel` makes several requests in one step, and the answers that it rejects are billed too.
@@ -181,7 +244,7 @@ async def _metered(request: Callable[[], Awaitable[Any]], paid: PaidCall) -> Any
         paid.count(lambda: {"tokens": used})
     else:
         paid.cost_at_least(tokens=used)
-        paid.lacks_usage("Give run_agent a reserve_tokens=.")
+        paid.lacks_usage(_REMEDY)
     return result
 
 
