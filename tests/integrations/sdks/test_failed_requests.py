@@ -206,3 +206,17 @@ async def test_an_answer_that_cannot_be_recorded_is_paid_once(ff, sim):
     with pytest.raises(RunFailed, match="Give the app the codec Offload"):
         await (await ff.submit(chat)).result()
     assert (len(site.requests), (await budget.status()).usage) == (1, {"tokens": 30})
+
+
+@pytest.mark.parametrize(("journal_format", "requests"), [(4, 1), (3, 6)])
+async def test_a_server_may_forbid_a_resend(ff, outcome, rerun, monkeypatch, *, journal_format, requests):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    site = Site(lambda _: httpx.Response(503, headers={"retry-after": "1", "x-should-retry": "false"}))
+
+    @ff.handler
+    async def ask(task: Task):
+        response = await site.client(task).post(CHAT)
+        await rerun(task)
+        return response.status_code
+
+    assert (await outcome(ask), len(site.requests)) == ((503, 0), requests)

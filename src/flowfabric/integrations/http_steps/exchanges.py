@@ -126,10 +126,7 @@ class Exchange:
                 self._pass_failure_on(transfer)
                 raise
 
-            delay_ms = None
-            if response.status_code in RESENT_STATUSES and "retry-after" in response.headers:
-                error = self._library.HTTPStatusError("", request=request, response=response)
-                delay_ms = hint_ms(error, await task.now())
+            delay_ms = await self._resend_delay_ms(response)
             if delay_ms is None:
                 is_sdk = "x-stainless-retry-count" in request.headers
                 if self._settings.is_sync and is_sdk and transfer.step and not transfer.step.has_run:
@@ -142,6 +139,16 @@ class Exchange:
                 return response
             resends += 1
             await task.sleep(delay_ms / 1_000, "Retry-After")
+
+    async def _resend_delay_ms(self, response: Any) -> int | None:
+        """Return the wait after which the server asks for the request again, or None if it does not."""
+        if response.status_code not in RESENT_STATUSES or "retry-after" not in response.headers:
+            return None
+        # An older journal has the resends despite this header.
+        if response.headers.get("x-should-retry") == "false" and not self._run.has_old_journal:
+            return None
+        error = self._library.HTTPStatusError("", request=self._request, response=response)
+        return hint_ms(error, await self._settings.task.now())
 
     def add_response(self, transfer: Transfer, response: Any) -> None:
         """Accept the server's response, whose body is still to come."""
