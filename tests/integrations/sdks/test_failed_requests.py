@@ -220,3 +220,32 @@ async def test_a_server_may_forbid_a_resend(ff, outcome, rerun, monkeypatch, *, 
         return response.status_code
 
     assert (await outcome(ask), len(site.requests)) == ((503, 0), requests)
+
+
+@both
+@pytest.mark.parametrize(
+    ("statuses", "journal_format", "expected"),
+    [([429, 503], 4, ("ok", 3)), ([429] * 7, 4, (429, 6)), ([500], 4, (500, 1)), ([429], 3, (429, 1))],
+)
+async def test_the_status_error_of_a_hook_is_resent_like_a_response(
+    ff, outcome, rerun, monkeypatch, *, stream, statuses, journal_format, expected
+):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    script = [httpx.Response(status, headers={"retry-after": "60"}) for status in statuses]
+    site = Site(lambda _: httpx.Response(200, text="ok"), script)
+
+    async def check(response):
+        response.raise_for_status()
+
+    @ff.handler
+    async def ask(task: Task):
+        try:
+            seen = await fetch(
+                site.client(task, event_hooks={"response": [check]}), "GET", "/", stream=stream
+            )
+        except httpx.HTTPStatusError as error:
+            seen = error.response.status_code
+        await rerun(task)
+        return seen
+
+    assert ((await outcome(ask))[0], len(site.requests)) == expected

@@ -247,3 +247,21 @@ async def test_the_event_loop_runs_while_a_large_body_is_hashed_and_recorded():
     (_, read), unpacking = await turns_during(restored(recording, Credentials(request)))
     assert min(hashing, packing, unpacking) >= 16
     assert read == body
+
+
+@both
+@pytest.mark.parametrize("status", [200, 404])
+async def test_a_response_keeps_the_encoding_that_a_hook_sets(ff, outcome, rerun, status, stream):
+    site, seen = Site(lambda _: httpx.Response(status, content="café".encode("cp1252"))), []
+
+    async def set_encoding(response):
+        response.encoding = "cp1252"
+
+    @ff.handler
+    async def crawl(task: Task):
+        client = site.client(task, event_hooks={"response": [set_encoding]})
+        seen.append(await fetch(client, "GET", "/", stream=stream))
+        await rerun(task)
+
+    await outcome(crawl)
+    assert (seen, len(site.requests)) == (["café"] * 2, 1)

@@ -111,7 +111,7 @@ class Exchange:
 
         resends = 0
         while True:
-            transfer = Transfer(self._library, request)
+            transfer, raised = Transfer(self._library, request), None
             run.set_pause_spent(is_spent=False)
             try:
                 if self._as_stream is None:
@@ -122,12 +122,19 @@ class Exchange:
                 self._pass_failure_on(transfer)
                 transfer.raise_if_incomplete(failure)
                 response = await self._error_response(failure)
+            except self._library.HTTPStatusError as error:  # from a response hook
+                self._pass_failure_on(transfer)
+                if run.has_old_journal or resends == RESENDS_MAX:
+                    raise
+                response, raised = error.response, error
             except Exception:
                 self._pass_failure_on(transfer)
                 raise
 
             delay_ms = await self._resend_delay_ms(response)
             if delay_ms is None:
+                if raised is not None:
+                    raise raised
                 is_sdk = "x-stainless-retry-count" in request.headers
                 if self._settings.is_sync and is_sdk and transfer.step and not transfer.step.has_run:
                     # A thread's sleep cannot be shortened, but these SDKs take its length from this header.

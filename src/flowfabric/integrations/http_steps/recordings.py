@@ -43,6 +43,7 @@ class Recording(msgspec.Struct, frozen=True, omit_defaults=True):
         address: the request's ``Identity.address``. Empty in store format 3, like the later fields.
         extensions: the HTTP version and the reason phrase.
         placeholders: the places of the request's credentials, by the texts that stand for them.
+        encoding: the text encoding, if a response hook has set or used it.
     """
 
     status: int
@@ -52,6 +53,7 @@ class Recording(msgspec.Struct, frozen=True, omit_defaults=True):
     extensions: dict[str, str] = {}
     redirects: list[Redirect] = []
     placeholders: dict[str, str] = {}
+    encoding: str = ""
 
 
 class FailedResponse(Exception):
@@ -89,7 +91,10 @@ def head_of(response: Any, address: str) -> Recording:
         for name in ("http_version", "reason_phrase")
         if isinstance(value := response.extensions.get(name), bytes)
     }
-    return Recording(response.status_code, _headers_of(response), b"", address, extensions, redirects)
+    encoding = getattr(response, "_encoding", None) or ""  # The property would guess it without the body.
+    return Recording(
+        response.status_code, _headers_of(response), b"", address, extensions, redirects, encoding=encoding
+    )
 
 
 def sent_request_of(response: Any) -> Any:

@@ -28,6 +28,8 @@ def build_response(library: ModuleType, client: Any, request: Any, head: Recordi
         default_encoding=client._default_encoding,
         **{"content" if is_whole else "stream": body},
     )
+    if head.encoding:
+        response.encoding = head.encoding
     # The headers come last, so that the decoded body is not decoded again.
     built, response.headers = response.headers, _headers(library, head.headers)
     if not head.address:
