@@ -1,6 +1,7 @@
 """Known usage counts once, whichever of ``http_client``, ``run_agent`` and ``task.reserve`` see it."""
 
 import asyncio
+import json
 import logging
 from contextlib import nullcontext, suppress
 
@@ -346,3 +347,47 @@ async def test_the_usage_in_a_fetched_body_replaces_a_reservation(ff, outcome, r
         await site.client(task, reserve=reserve).get("/complete")
 
     assert await outcome(chat) == (None, counted)
+
+
+@pytest.mark.parametrize("reserve", [None, {"tokens": 50}])
+@pytest.mark.parametrize("kind", ["inline", "embeddings", "file"])
+async def test_a_gemini_batch_counts_once(ff, outcome, rerun, kind, reserve):
+    answer = {"usageMetadata": {"totalTokenCount": 100}, "text": "a" * 150_000}
+    results = [{"response": {"tokenCount": "100"} if kind == "embeddings" else answer}] * 2 + [{"error": {}}]
+    output = {
+        "inline": {"inlinedResponses": {"inlinedResponses": results}},
+        "embeddings": {"inlinedEmbedContentResponses": {"inlinedResponses": results}},
+        "file": {"responsesFile": "files/batch-b1"},
+    }[kind]
+
+    def respond(request):
+        if "/files/" in request.url.path:
+            return httpx.Response(200, text="\n".join(map(json.dumps, results)))
+        batch = {"name": "batches/b1", "metadata": {"state": "BATCH_STATE_PENDING"}}
+        done = {"metadata": {"state": "BATCH_STATE_SUCCEEDED", "output": output}, "response": output}
+        return httpx.Response(200, json=batch | done if len(site.requests) > 2 else batch)
+
+    site = Site(respond)
+
+    @ff.handler
+    async def ask(task: Task):
+        client = site.client(task, reserve=reserve)
+        await client.post("/v1beta/models/m:batchGenerateContent")
+        for _ in range(3):
+            await client.get("/v1beta/batches/b1")
+        for _ in range(2 if kind == "file" else 0):
+            await client.get("/download/v1beta/files/batch-b1:download")
+        await rerun(task)
+
+    assert await outcome(ask) == (None, 200)
+
+
+async def test_a_batch_on_vertex_that_counts_nothing_is_warned_of(ff, outcome, caplog):
+    site = Site(lambda _: httpx.Response(200, json={"state": "JOB_STATE_PENDING"}))
+
+    @ff.handler
+    async def ask(task: Task):
+        await site.client(task).post("/v1/projects/p/locations/l/batchPredictionJobs")
+
+    await outcome(ask)
+    assert "it reports no usage, so nothing counts" in caplog.text

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -37,13 +37,16 @@ _FREE_PATHS: Final = {
 }
 _PROVIDER_PATH: Final = re.compile(
     r"(/chat/completions|/(v1|openai)/(completions|embeddings|responses)"
-    r"|/audio/(speech|transcriptions|translations)|/images/(generations|edits|variations)"
+    r"|/audio/(speech|transcriptions|translations)|/images/(generations|edits|variations)|/batchPredictionJobs"
     r"|/model/.+/(converse|converse-stream|invoke|invoke-with-response-stream)"
     r"|:(generateContent|streamGenerateContent|embedContent|batchEmbedContents|rawPredict|streamRawPredict))$"
 )
 """Paths that only model providers have. Many other APIs have ``/messages`` or ``/api/chat``."""
 _GEMINI_STREAM: Final = ":streamGenerateContent"
 _BATCH_RESULTS_PATH: Final = re.compile(r"/messages/batches/([^/]+)/results$")
+_GEMINI_BATCH_PATH: Final = re.compile(r"(:batchGenerateContent|:asyncBatchEmbedContent|/batches/[^/:]+)$")
+_GEMINI_BATCH_STATE: Final = re.compile(rb'"state"\s*:\s*"(BATCH|JOB)_STATE_')
+_GEMINI_RESULTS_PATH: Final = re.compile(r"/files/batch-([^/:]+):download$")
 _RESPONSE_PATH: Final = re.compile(r"/responses/([^/]+)$")
 _FIRST_TOKEN: Final = re.compile(rb"\s*(data:|event:|.?)")
 _STORED_KINDS: Final = (
@@ -99,8 +102,8 @@ def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answe
         return Answer()
     if _FREE_PATHS[method].search(path):
         return Answer(tokens=0)
-    if batch := _BATCH_RESULTS_PATH.search(path):
-        return _read_batch_results(batch[1], body)
+    if (batch := _read_batch(path, body)) is not None:
+        return batch
 
     # The SDKs ignore the content type, so servers get away with a wrong one.
     media_type = content_type.partition(";")[0].strip().lower()
@@ -262,10 +265,43 @@ def _read_other_stream(
     )
 
 
+def _read_batch(path: str, body: bytes) -> Answer | None:
+    """Read a body that may hold the results of a batch, or return None if it is any other."""
+    if batch := _BATCH_RESULTS_PATH.search(path):
+        return _read_batch_results(batch[1], body)
+    if batch := _GEMINI_RESULTS_PATH.search(path):
+        return _read_gemini_results(batch[1], (parse_object(line.data) for line in framing.json_lines(body)))
+    if _GEMINI_BATCH_PATH.search(path) and _GEMINI_BATCH_STATE.search(body):
+        return _read_gemini_batch(parse_object(body))
+    return None
+
+
 def _read_batch_results(batch_id: str, body: bytes) -> Answer:
     """Read the results of one of Anthropic's batches, which are the only report of its usage."""
     results = (as_object(parse_object(line.data).get("result")) for line in framing.json_lines(body))
     tokens = sum(count_tokens([result]) or 0 for result in results)
+    return Answer(tokens=tokens, is_paid=True, answer_id=batch_id, is_background=True)
+
+
+def _read_gemini_batch(document: Document) -> Answer | None:
+    """Read one of Gemini's batches, whose results are inline or in a file. Return None if it is no batch."""
+    kind, _, batch_id = str(document.get("name")).partition("/")
+    if kind != "batches":
+        return None
+    # The operation's `response` repeats this output.
+    output = as_object(as_object(document.get("metadata")).get("output") or document.get("response"))
+    inline = as_object(output.get("inlinedResponses") or output.get("inlinedEmbedContentResponses"))
+    if results := framing.objects_in(inline.get("inlinedResponses")):
+        return _read_gemini_results(batch_id, results)
+    return Answer(Ending.COMPLETE, is_paid=True, answer_id=batch_id, is_pending=True)
+
+
+def _read_gemini_results(batch_id: str, results: Iterable[Document]) -> Answer:
+    """Read the results of one of Gemini's batches, which are the only report of its usage."""
+    tokens = 0
+    for result in results:
+        embedded = str(as_object(result.get("response")).get("tokenCount"))  # a number or a text
+        tokens += count_tokens([result]) or (int(embedded) if re.fullmatch("[0-9]{1,15}", embedded) else 0)
     return Answer(tokens=tokens, is_paid=True, answer_id=batch_id, is_background=True)
 
 
