@@ -17,7 +17,7 @@ from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs, ServerTimeArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
-from flowfabric.observability.tracing import EXPORT_S, export_timeout_s
+from flowfabric.observability.tracing import EXPORT_S, Tracing, export_timeout_s
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
@@ -311,3 +311,16 @@ async def test_no_span_contains_a_secret(stage: Stage, kind: str) -> None:
     spans = stage.exporter.get_finished_spans()
     assert sum(span.name.startswith("ff.step") for span in spans) == 2
     assert found_in("".join(span.to_json() for span in spans)) == []
+
+
+@pytest.mark.server  # The exporter imports urllib3, which binds a socket to detect IPv6.
+@pytest.mark.parametrize(("configured", "expected"), [("", "flowfabric"), ("shop", "shop")])
+def test_the_service_is_named_flowfabric_unless_it_has_a_name(monkeypatch, configured, expected):
+    providers = []
+    monkeypatch.setenv("OTEL_SERVICE_NAME", configured)
+    monkeypatch.delenv("OTEL_RESOURCE_ATTRIBUTES", raising=False)
+    monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
+    monkeypatch.setattr(trace, "set_tracer_provider", providers.append)
+    Tracing.exporting()
+    providers[0].shutdown()  # It has no span to send.
+    assert providers[0].resource.attributes["service.name"] == expected

@@ -90,7 +90,8 @@ class Tracing:
             )
 
             resource = Resource.create({"service.version": installed_version()})
-            if resource.attributes.get("service.name", "unknown_service") == "unknown_service":
+            # The SDK's default may name the executable, as in `unknown_service:python`.
+            if str(resource.attributes["service.name"]).partition(":")[0] == "unknown_service":
                 resource = resource.merge(Resource({"service.name": SERVICE}))
             provider = TracerProvider(resource=resource)
             provider.add_span_processor(
