@@ -58,6 +58,14 @@ def record(message: str, *args: object) -> logging.LogRecord:
     return logging.LogRecord("flowfabric.test", logging.WARNING, __file__, 1, message, args, None)
 
 
+def test_a_line_of_json_has_the_stack_without_secrets() -> None:
+    logged = record("here")
+    logged.stack_info = f"Stack (most recent call last):\n  connect({CANARIES['api token']!r})"
+    stack = json.loads(JsonLines().format(logged))["stack"]
+    assert stack.startswith("Stack (most recent call last):\n  connect(")
+    assert "CANARY" not in stack
+
+
 def test_a_line_of_json_is_one_object_with_its_fields() -> None:
     with bound(lane="images", attempt_index=2):
         line = JsonLines().format(record("two\nlines of %s", "text"))

@@ -167,6 +167,8 @@ class JsonLines(logging.Formatter):
         elif record.exc_text:
             # A record from another process has its traceback only as text.
             entry["exception"] = mask(record.exc_text)
+        if record.stack_info:
+            entry["stack"] = mask(self.formatStack(record.stack_info))
         return escape_json(json.dumps(entry, ensure_ascii=False, separators=(",", ":"), default=str))
 
 
