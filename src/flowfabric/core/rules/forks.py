@@ -172,6 +172,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     add_blocker(fork, COPYING)
     fork.overlap = inherited_overlap(original)
     fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id
+    fork.fixed_inputs = original.fixed_inputs
     if args.entries:
         fork.set_version(original.version)
         fork.journal_format = original.journal_format

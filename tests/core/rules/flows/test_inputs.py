@@ -103,3 +103,12 @@ async def test_a_fork_reads_what_its_original_has_read(ff, sim):
     assert await fork.result() == {"a": -1}
     await fork.replay()
     assert await fork.result() == {"a": -1, "b": 2}
+
+
+async def test_a_fork_keeps_its_inputs_when_its_original_starts_again(ff, sim, prices):
+    extract, load = await submit(ff, "one two sleep read")
+    await load.result()
+    await correct(extract, prices)
+    fork = await load.fork("two")
+    await load.replay()
+    assert await fork.result() == {"a": -1}
