@@ -703,6 +703,25 @@ async def test_an_execution_of_an_earlier_release_goes_on_and_rolls_back(ff, sim
     assert bool(view.rollback) == (end == "cancelled")
 
 
+@pytest.mark.parametrize("end", ["completed", "cancelled"])
+async def test_a_journal_of_format_3_gets_past_a_change_of_settings(ff, sim, old_release, end):
+    async def body(task):
+        await ff.create_budget("team", hard={"tokens": 1})
+        await task.on_rollback("undo", done.update, ["undone"])
+        await task.step("between", done.update, ["between"])
+        await task.sleep(2 * HOUR)
+
+    old_release.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    run = await start(ff, body)
+    await sim.advance(HOUR)
+    old_release.setattr(invocation, "JournalledCalls", JournalledCalls)
+    await sim.crash()
+    if end == "cancelled":
+        await run.cancel()
+    assert (await run.wait()).public_state == end
+    assert done == {"between": 1} | ({"undone": 1} if end == "cancelled" else {})
+
+
 async def test_a_fork_signals_the_child_that_it_has_submitted_again(ff, sim):
     async def body(task):
         child = await task.submit("listener")

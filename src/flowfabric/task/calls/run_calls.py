@@ -21,6 +21,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Awaited, CallName, Ended, Open, Sender
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.reads import ServerTimeArgs
@@ -66,6 +67,9 @@ LANE_POLL_MS_MIN: Final = 30_000
 
 The interval is long because a lane may stay closed for a long time and block many handlers.
 """
+
+_SINCE_FORMAT_4: Final = ("budget.", "quota.", "lane.", "schedule.create")
+"""The prefixes of the calls that journals of format 3 have no entries for."""
 
 _IDS: Final = uuid.UUID("7c1f4d0a-52b9-4e37-9d6c-0e8a3b5f21c4")
 _PLAIN_WORD: Final = re.compile(r"[\w.:{}/@-]{1,80}")
@@ -123,7 +127,7 @@ class JournalledCalls:
                 value: T = self._read(entry, returns)[0]
                 return value
             await call.raise_stored_failure(perform)
-            if self._blocks_old_rollback():
+            if self._blocks_old_rollback(name):
                 return await perform(RepeatableSender(runtime, journal_key, sender))
             while True:
                 await runtime.begin()
@@ -292,14 +296,18 @@ class JournalledCalls:
                 await deadline.expire()
         return status
 
-    def _blocks_old_rollback(self) -> bool:
+    def _blocks_old_rollback(self, name: CallName = ()) -> bool:
         """Return whether a call without a journal entry must be executed during a rollback.
 
         Earlier releases did not journal calls to other runs. When a rollback re-runs the handler from such a
         journal, the handler has to get past the call to reach the remaining compensations.
         """
         compensations = self._journal.compensations
-        is_old_replay = self._runtime.run.has_old_names and compensations.replaying() is not None
+        is_since_format_4 = bool(name) and name[0].startswith(_SINCE_FORMAT_4)
+        is_old = self._runtime.run.has_old_names or (
+            is_since_format_4 and self._runtime.claim.journal_format < FORMAT_4
+        )
+        is_old_replay = is_old and compensations.replaying() is not None
         return is_old_replay and bool(compensations.unreached)
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
