@@ -411,9 +411,9 @@ class ReserveBlock:
             # The budget is about to cancel the execution. Release the lease, so that a failure is not
             # recorded before the cancellation.
             await runtime.restart()
-        if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
-            raise exceeded(refused, is_own=budget_id is None)
         amount = self._share(budget_id, amounts).get(refused.dimension, 0)
+        if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
+            raise exceeded(refused, amount, is_own=budget_id is None)
         return HeadroomWait(budget_id=budget_id, dimension=refused.dimension, amount=amount)
 
     def _held_around(self, budget_id: str | None) -> Amounts:
@@ -486,14 +486,15 @@ def largest(first: Amounts, second: Amounts) -> Amounts:
     return {name: max(first.get(name, 0), second.get(name, 0)) for name in first | second}
 
 
-def exceeded(limit: OverLimit, *, is_own: bool) -> errors.BudgetExceeded:
+def exceeded(limit: OverLimit, amount: int, *, is_own: bool) -> errors.BudgetExceeded:
     """Build the ``BudgetExceeded`` error to raise in a handler that would exceed a hard limit."""
+    wanted = f"{amount} more {limit.dimension}" if amount else "another call"
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
     return errors.BudgetExceeded(
-        f"The limits of {limit.name} leave no room for this amount: {used}. Replay the execution with "
+        f"The limits of {limit.name} leave no room for {wanted}: {used}. Replay the execution with "
         "higher limits."
         if is_own
-        else f"The budget {limit.name!r} leaves no room for this amount: {used}. Increase the budget's "
+        else f"The budget {limit.name!r} leaves no room for {wanted}: {used}. Increase the budget's "
         "limit, or wait until the budget resets.",
         name=limit.name,
         dimension=limit.dimension,

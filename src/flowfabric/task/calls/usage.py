@@ -109,7 +109,7 @@ async def _report_spent(
         is_finished_work=is_again,
     )
     if isinstance(own_cost, OverLimit):
-        raise exceeded(own_cost, is_own=True)
+        raise exceeded(own_cost, amounts.get(own_cost.dimension, 0), is_own=True)
     pausing: dict[str, UsageHardBreach] = {}
     for budget, answer in zip(budgets, results, strict=True):
         if not isinstance(answer, UsageHardBreach):
