@@ -82,3 +82,22 @@ async def test_an_unfinished_sleep_gets_its_corrected_duration(ff, sim, before, 
     await run.replay(input=after, keep_journal=True)
     await run.result()
     assert abs((sim.now - began).total_seconds() - before // 60 - after) < 5
+
+
+async def test_moved_submissions_are_held_back(ff, sim, did):
+    @ff.handler
+    async def send(to: str):
+        did.append(to)
+
+    @ff.handler
+    async def mail(task: Task, items: list[str]):
+        for item in items:
+            if item == "bad":
+                raise Fatal("no such address")
+            await ff.submit(send, item)
+
+    run = await ff.submit(mail, ["a", "b", "bad"])
+    await run.wait()
+    await run.replay(input=["0", "a", "b"], keep_journal=True)
+    await sim.advance(300)
+    assert (await run.state(), sorted(did)) == ("waiting", ["a", "b"])

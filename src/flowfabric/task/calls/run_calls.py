@@ -123,6 +123,8 @@ class JournalledCalls:
             entry = journal.get(journal_key, role)
             journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
             if entry is not None:
+                if journal.correction is not None:
+                    journal.correction.compare(journal_key, fingerprint)
                 call.ended_at(entry.recorded_at, is_wait=False)
                 value: T = self._read(entry, returns)[0]
                 return value
@@ -131,6 +133,8 @@ class JournalledCalls:
                 return await perform(RepeatableSender(runtime, journal_key, sender))
             while True:
                 await runtime.begin()
+                if journal.correction is not None:
+                    journal.correction.compare(journal_key, fingerprint)
                 await journal.leased.confirm()
                 began = self.loop.time()
                 try:
