@@ -46,7 +46,12 @@ class Correction:
             return
         if journal_key in unmatched:
             unmatched.remove(journal_key)
-        elif (entry := self._journal.recorded.get(journal_key)) is None or self.is_checked(entry):
+        else:
+            self.require_trusted(journal_key)
+
+    def require_trusted(self, journal_key: JournalKey) -> None:
+        """Hold the execution back for a moved item, unless its entry is of this input or is trusted."""
+        if (entry := self._journal.recorded.get(journal_key)) is None or self.is_checked(entry):
             self.refuse_moved_item(journal_key)
 
     def refuse_moved_item(self, journal_key: JournalKey) -> NoReturn:

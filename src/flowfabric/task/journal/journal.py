@@ -103,7 +103,7 @@ class Journal(Entries):
             self.guard.failed_cleanups = self._cleanups.marked
         self.compensations = Compensations(entries, claim)
         if claim.input_revision and claim.journal_format >= FORMAT_4 and claim.rollback is None:
-            self.correction = Correction(self, entries)
+            self.correction = self.guard.correction = Correction(self, entries)
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.gate import Gate
+    from flowfabric.task.journal.corrections import Correction
     from flowfabric.task.journal.entries import Entries
 
 log = logging.getLogger("flowfabric.worker")
@@ -62,7 +63,10 @@ class JournalGuard:
         has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
             ``task.attempt``.
         failed_cleanups: the ordinals, by name, of the records that need not be reached; see that module.
+        correction: the entries of earlier inputs, if the input was corrected.
     """
+
+    correction: Correction | None = None
 
     def __init__(
         self,
@@ -112,6 +116,8 @@ class JournalGuard:
         if recorded == (current := self._leased.stored_fingerprint(current)):
             return
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
+            if self.correction is not None:
+                self.correction.require_trusted(other)
             self._leased.hold_back(
                 f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was recorded with, "
                 "and the latter now has different arguments. Make the calls in the same order in every run: "
