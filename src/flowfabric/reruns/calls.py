@@ -6,15 +6,15 @@ import asyncio
 import hashlib
 import itertools
 import math
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Event, Flag
-from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable, Iterator
 
     from flowfabric.reruns.awaits import Join
 
@@ -63,8 +63,8 @@ next_tick: Final = itertools.count(1).__next__
 """Return the next value of a process-wide counter, which shows which of two events came first."""
 
 
-@transparent_context
-def engine_code() -> Generator[None, None, None]:
+@contextmanager
+def engine_code() -> Iterator[None]:
     """Mark the code in the ``with`` block as engine code, although it runs in a handler's context.
 
     The asyncio tasks that the block creates do not become branches of the handler, and the block's timers are
