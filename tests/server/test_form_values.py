@@ -168,3 +168,27 @@ def test_an_edit_keeps_the_class_and_the_time_zones_of_a_stored_value():
 def test_a_binary_or_coded_value_has_no_fields_and_stays_as_it_is(current):
     schema = schema_of(Meeting)
     assert (form_fields(schema, current=current), form_payload(schema, {}, current=current)) == ([], current)
+
+
+@dataclass
+class Charge:
+    cents: int
+
+
+@dataclass
+class Credit(Charge):
+    pass
+
+
+@dataclass
+class Ledger:
+    lines: list[Charge]
+
+
+def test_editing_a_nested_value_keeps_the_classes_in_it_or_is_refused():
+    schema, (current, encoding) = schema_of(Ledger), encode_value(Ledger([Charge(1), Credit(2)]), Ledger)
+    payload = form_payload(schema, {"lines": '[{"cents": 3}, {"cents": 2}]'}, current=current)
+    assert decode_value(payload, encoding, Ledger) == Ledger([Charge(3), Credit(2)])
+    with pytest.raises(InvalidInput) as refusal:
+        form_payload(schema, {"lines": '[{"cents": 3}]'}, current=current)
+    assert "which item is which" in field_errors(form_fields(schema, current=current), refusal.value)["lines"]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.core.payload_marks import CLASS_KEY, split_labels, with_labels, without_class_tags
+from flowfabric.core.payload_edits import with_marks_of
+from flowfabric.core.payload_marks import CLASS_KEY, split_labels
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms.fields import Control, FormField
 from flowfabric.server.forms.schemas import NULL, Schema, parse_schema, resolve
@@ -24,8 +24,6 @@ FIELDS_MAX: Final = 50
 """The number of properties above which an object is shown as one JSON field."""
 
 _MEMBER_NAME: Final = re.compile(r'\s*[{,]\s*(("(?:[^"\\]|\\.)*")\s*):\s*')
-_PART: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[{\[]|[^\s,:{}\[\]"]+')
-"""A key or a value in JSON text. Each has one type label."""
 _DECODER: Final = json.JSONDecoder()
 _PATH: Final = re.compile(r"\$((?:\.\w+|\[[^\]]*\])*)(?:: '([^']*)' is missing)?(?:: )?")
 
@@ -187,7 +185,12 @@ def form_payload(
         error.report()
     if current is None:
         return (text or NULL).encode()
-    return current if text is None or text == _document(current) else _with_kept_labels(text, current)
+    if text is None or text == _document(current):
+        return current
+    try:
+        return with_marks_of(current, text.encode())
+    except ValueError as error:
+        raise InvalidInput(field="payload", rule=str(error), rule_is="problem") from None
 
 
 def field_errors(fields: Iterable[FormField], error: Exception) -> dict[str, str]:
@@ -240,23 +243,6 @@ def _document(payload: bytes) -> str | None:
     except (ValueError, RecursionError):
         return None
     return text
-
-
-def _with_kept_labels(text: str, current: bytes) -> bytes:
-    """Return an edited object with the type labels, such as time zones, of its unchanged members."""
-    labels = split_labels(current)[1]
-    before, after = members_of(_document(current) or ""), members_of(text)
-    if not (labels and before and after):
-        return text.encode()
-
-    def count(member: Member) -> int:
-        is_tag = member.key == CLASS_KEY.decode()
-        return 0 if is_tag else 1 + len(_PART.findall(without_class_tags(member.value.encode())))
-
-    rest = iter(labels[1:])
-    old = {member: list(islice(rest, count(member))) for member in before.values()}
-    kept = [label for member in after.values() for label in old.get(member, [""] * count(member))]
-    return with_labels(text.encode(), [labels[0], *kept])
 
 
 def _is_name(name: str) -> bool:

@@ -1,0 +1,166 @@
+"""Carrying the marks of a JSON payload over to an edited copy of it.
+
+People see and edit plain JSON. The parts that they did not edit keep their classes, time zones and unset
+fields. If an edit does not show which part became which, and that matters, it is refused.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict, deque
+from contextlib import suppress
+from decimal import Decimal
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from flowfabric.core.payload_marks import CLASS_KEY, UNSET, split_labels, with_labels, without_marks
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterator
+
+COMPARISONS_MAX: Final = 10_000
+"""How many pairs of an old and a new item are compared in one collection. A larger edit is refused."""
+_TOKEN: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"(?:\s*:)?|[{}\[\]]|[^\s,:{}\[\]"]+')
+
+
+class _Part(NamedTuple):
+    """A JSON value with its marks."""
+
+    text: bytes
+    """The value's JSON, or its opening bracket if it is an array or an object."""
+    value: Hashable
+    """The value without marks, for comparisons."""
+    label: str
+    tag: bytes = b""
+    parts: tuple[_Part, ...] = ()
+    keys: tuple[_Part, ...] = ()
+    """An object's keys, in the order of ``parts``. Their text ends with the colon."""
+
+
+def with_marks_of(original: bytes, edited: bytes) -> bytes:
+    """Return an edited JSON document with the marks of the parts that it has kept from ``original``.
+
+    Raises:
+        ValueError: the marks cannot be assigned. The message begins with the path of the value.
+    """
+    if without_marks(original, "json") == original:
+        return edited
+    labels: list[str] = []
+    try:
+        document = _written(_merged(_parsed(original), _parsed(edited), "$"), labels)
+    except RecursionError:
+        raise ValueError("$: nested too deeply to be edited") from None
+    return with_labels(document, labels) if any(labels) else document
+
+
+def _parsed(data: bytes) -> _Part:
+    document, labels = split_labels(data)
+    tokens = iter(_TOKEN.findall(document))
+    return _read(next(tokens), tokens, iter(labels))
+
+
+def _read(token: bytes, tokens: Iterator[bytes], labels: Iterator[str]) -> _Part:
+    label, tag, keys, parts = next(labels, ""), b"", [], []
+    if token.startswith(b'"'):
+        return _Part(token, json.loads(token.removesuffix(b":").decode()), label)
+    if token not in b"[{":
+        with suppress(ArithmeticError):
+            if (number := Decimal(token.decode())).is_finite():
+                return _Part(token, number, label)
+        return _Part(token, ("constant", token), label)
+    while (following := next(tokens)) not in b"]}":
+        if following == CLASS_KEY + b":":
+            tag = next(tokens)
+            continue
+        if token == b"{":
+            keys.append(_read(following, tokens, labels))
+            following = next(tokens)
+        parts.append(_read(following, tokens, labels))
+    values = tuple(part.value for part in parts)
+    value = values if token == b"[" else frozenset(zip((key.value for key in keys), values, strict=True))
+    return _Part(token, value, label, tag, tuple(parts), tuple(keys))
+
+
+def _written(part: _Part, labels: list[str]) -> bytes:
+    labels.append(part.label)
+    if part.text == b"[":
+        return b"[" + b",".join([_written(item, labels) for item in part.parts]) + b"]"
+    if part.text != b"{":
+        return part.text
+    members = [CLASS_KEY + b":" + part.tag] if part.tag else []
+    for key, member in zip(part.keys, part.parts, strict=True):
+        members.append(_written(key, labels) + _written(member, labels))
+    return b"{" + b",".join(members) + b"}"
+
+
+def _merged(old: _Part, new: _Part, path: str) -> _Part:
+    """Return ``new`` with the marks of ``old``, of which it is an edit."""
+    if old.text == new.text == b"[":
+        return new._replace(label=old.label, parts=_merged_items(old.parts, new.parts, path))
+    if not old.text == new.text == b"{":
+        return new._replace(label=old.label) if old.value == new.value else new
+    before = {key.value: (key, part) for key, part in zip(old.keys, old.parts, strict=True)}
+    names = {key.value for key in new.keys}
+    added = [part for key, part in zip(new.keys, new.parts, strict=True) if key.value not in before]
+    if added and old.tag and not new.tag:
+        raise ValueError(f"{path}: fields cannot be added to this {json.loads(old.tag)}")
+    renamed = iter(_matched([part for name, (_, part) in before.items() if name not in names], added, path))
+    keys, parts = [], []
+    for key, part in zip(new.keys, new.parts, strict=True):
+        if key.value not in before:
+            keys.append(key)
+            parts.append(next(renamed))
+            continue
+        old_key, old_part = before[key.value]
+        # A field that was edited has been set.
+        text = old_key.text if old_part.value == part.value else old_key.text.replace(UNSET + b":", b":")
+        keys.append(old_key._replace(text=text))
+        parts.append(_merged(old_part, part, f"{path}.{key.value}"))
+    return new._replace(label=old.label, tag=new.tag or old.tag, keys=tuple(keys), parts=tuple(parts))
+
+
+def _merged_items(old: tuple[_Part, ...], new: tuple[_Part, ...], path: str) -> tuple[_Part, ...]:
+    """Match items by position if they were only edited in place, or only appended, and else by value."""
+    pairs = list(zip(old, new, strict=False))
+    changed = [(one.value, other.value) for one, other in pairs if one.value != other.value]
+    has_moved = not {before for before, _ in changed}.isdisjoint(after for _, after in changed)
+    if (len(old) == len(new) and not has_moved) or (len(old) < len(new) and not changed):
+        return *(_merged(*pair, f"{path}[{index}]") for index, pair in enumerate(pairs)), *new[len(old) :]
+    return tuple(_matched(list(old), list(new), path))
+
+
+def _matched(old: list[_Part], new: list[_Part], path: str) -> list[_Part]:
+    """Give each new item the marks on which all old items that it may come from agree."""
+    unclear = ValueError(
+        f"{path}: the items have classes, time zones or unset fields that are not shown, and this edit does "
+        "not tell which item is which; edit items in place, or only add, remove and move them"
+    )
+    by_value: dict[Hashable, deque[_Part]] = defaultdict(deque)
+    for item in old:
+        by_value[item.value].append(item)
+    if any(len(set(by_value[value])) > 1 for value in {item.value for item in new}):
+        raise unclear
+    equal = [by_value[item.value].popleft() if by_value[item.value] else None for item in new]
+    gone, unmatched = [item for items in by_value.values() for item in items], equal.count(None)
+    marked = [item for item in gone if _has_marks(item)]
+    if len(marked) * unmatched > COMPARISONS_MAX:
+        raise unclear
+    items = []
+    for item, same in zip(new, equal, strict=True):
+        candidates = {_merged(one, item, f"{path}[]") for one in (marked if same is None else [same])}
+        if same is None and (unmatched > len(gone) or len(marked) < len(gone)):
+            candidates.add(item)
+        if len({_marked_text(one) for one in candidates}) > 1:
+            raise unclear
+        items.append(candidates.pop())
+    return items
+
+
+def _marked_text(part: _Part) -> tuple[bytes, tuple[str, ...]]:
+    labels: list[str] = []
+    return _written(part, labels), tuple(labels)
+
+
+def _has_marks(part: _Part) -> bool:
+    text, labels = _marked_text(part)
+    return any(labels) or without_marks(text, "json") != text
