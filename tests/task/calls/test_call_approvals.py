@@ -3,8 +3,9 @@
 import html
 import re
 import uuid
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import httpx
 import pydantic
@@ -213,3 +214,30 @@ async def test_a_form_that_was_opened_before_an_edit_cannot_undo_it(ff, sim):
     await run.approve("refund", by="bob", arguments=SHOWN | {"amount": "5"})
     with pytest.raises(InvalidInput, match="edited since this form was opened"):
         question_payload(await question(), form, approved=True)
+
+
+class Line(pydantic.BaseModel):
+    cents: int
+    memo: str | None = None
+
+
+class Credit(Line):
+    pass
+
+
+def book(note: str, at: datetime, lines: list[Line]) -> None:
+    raise AssertionError("an approval calls nothing")
+
+
+async def test_an_edit_keeps_the_classes_zones_and_unset_fields_of_the_other_arguments(ff, sim):
+    at, lines = datetime(2027, 1, 4, tzinfo=ZoneInfo("Europe/Berlin")), [Line(cents=1), Credit(cents=2)]
+    run, results = await asking(ff, sim, book, {"note": "a", "at": at, "lines": lines}, editable=True)
+    shown = (await open_approval(ff)).arguments
+    await run.approve("book", by="ada", arguments=shown | {"lines": [{"cents": 3, "memo": None}]})
+    await sim.settle()
+    assert (await open_approval(ff)).arguments == shown
+    await run.approve("book", by="ada", arguments=shown | {"note": "b"})
+    await run.result()
+    [approved] = results
+    assert (approved["note"], approved["at"].tzinfo, approved["lines"]) == ("b", at.tzinfo, lines)
+    assert approved["lines"][1].model_fields_set == {"cents"}

@@ -28,6 +28,7 @@ from flowfabric.contracts.branches import BranchWait
 from flowfabric.contracts.check import check
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.core.roles import Role
@@ -114,7 +115,9 @@ class ApprovalWait:
         )
         if call is not None and self._question.has_new_choices:
             call.require_valid(name)
-        self._edit: bytes | None = None
+        self._edit: tuple[bytes, bytes] | None = None
+        """The edited arguments as they were sent, and with the marks of their unchanged parts."""
+        self._keeps_marks = True
         self._notified: set[tuple[str, int, int]] = set()
         self._set_aside: Counter[str] = Counter()
         """The number of invalid answers from each person.
@@ -177,11 +180,11 @@ class ApprovalWait:
                             self._runtime, journal_key, partial(notify, request), options, invoke=invoke
                         )
             if self._edit is not None:
-                await self._settle_arguments(self._edit)
+                await self._settle_arguments(*self._edit)
             return due
 
-    async def _settle_arguments(self, data: bytes) -> None:
-        """Set the call's arguments to their effective form.
+    async def _settle_arguments(self, data: bytes, marked: bytes | None = None) -> None:
+        """Set the call's arguments to the effective form of ``marked``, or else of ``data``.
 
         That form is recorded if it differs from ``data``, because a default factory may give a new value in
         each run.
@@ -189,7 +192,7 @@ class ApprovalWait:
         journal, call = self._runtime.journal, self._call
         if call is None:
             return
-        marker, call.data = attachment_key(self._first, Role.ARGUMENTS, zlib.crc32(data)), data
+        marker, call.data = attachment_key(self._first, Role.ARGUMENTS, zlib.crc32(data)), marked or data
         if (entry := journal.recorded.get(marker)) is not None:
             call.data = journal.value_of(entry, bytes)
         elif (effective := call.effective()) != data and not journal.compensations.replaying():
@@ -328,7 +331,9 @@ class ApprovalWait:
         # now.
         is_last_round = (request.journal_name, ordinal) not in self._runtime.journal.recorded
         answers, unreadable = [], []
-        edits: list[bytes] = []
+        edits: list[tuple[bytes, bytes]] = []
+        # Earlier releases used an edit as it was sent, and a re-run must see what they saw.
+        self._keeps_marks = self._runtime.claim.journal_format >= FORMAT_4 or not call.was_acted_on(entry)
         for signal in entry.signals:
             try:
                 payload = self._decode(signal.payload or b"", edits, was_accepted=False)
@@ -361,13 +366,14 @@ class ApprovalWait:
         self._edit = edits[-1] if edits else None
         return Decision(all(_approves(answer.payload) for answer in answers), answers)
 
-    def _decode(self, answer: bytes, edits: list[bytes], *, was_accepted: bool) -> Any:
+    def _decode(self, answer: bytes, edits: list[tuple[bytes, bytes]], *, was_accepted: bool) -> Any:
         """Decode an answer. If it approves other arguments, check them and add them to ``edits``."""
         answer, edit = (answer, None) if self._call is None else self._call.split(answer)
         payload = (decode_accepted if was_accepted else decode_value)(answer, None, self._payload_type)
         if self._call is not None and self._call.editable and edit is not None and _approves(payload):
-            self._call.decode(edit, was_accepted)
-            edits.append(edit)
+            marked = self._call.edited(edit) if self._keeps_marks else edit
+            self._call.decode(marked, was_accepted)
+            edits.append((edit, marked))
         return payload
 
     def _as_refusal(self, payload: bytes) -> Any:

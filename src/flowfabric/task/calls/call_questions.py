@@ -12,6 +12,7 @@ from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.json_form import split_object
 from flowfabric.codec.type_schemas import arguments_schema
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
+from flowfabric.core.payload_edits import with_marks_of
 from flowfabric.core.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.questions import is_same_json
 from flowfabric.errors import InvalidInput
@@ -103,6 +104,17 @@ class CallQuestion:
         )
         plain = without_marks(given, ARGUMENTS)
         return rest, None if plain == b"null" or is_same_json(plain, self.shown) else given
+
+    def edited(self, edit: bytes) -> bytes:
+        """Return edited arguments with the classes, time zones and unset fields of their unchanged parts.
+
+        Raises:
+            Undecodable: the edit does not tell which part is which.
+        """
+        try:
+            return with_marks_of(self.data, edit)
+        except ValueError as error:
+            raise Undecodable(str(error).replace("$", "$.arguments", 1)) from None
 
 
 def question_about(
