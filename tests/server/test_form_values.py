@@ -192,3 +192,27 @@ def test_editing_a_nested_value_keeps_the_classes_in_it_or_is_refused():
     with pytest.raises(InvalidInput) as refusal:
         form_payload(schema, {"lines": '[{"cents": 3}]'}, current=current)
     assert "which item is which" in field_errors(form_fields(schema, current=current), refusal.value)["lines"]
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"type": ["string", "null"], "default": None},
+        {"type": "integer", "default": 500},
+        {"type": "integer", "default": 0, "exclusiveMinimum": 0},
+        {"type": "boolean", "default": True},
+        {"type": "boolean", "default": False},
+        {"type": "object", "default": {"password": "**********"}},
+    ],
+    ids=json.dumps,
+)
+def test_a_default_that_is_left_unchanged_is_not_sent(part):
+    schema = object_schema(a=part, b={"type": "integer"})
+    assert form_payload(schema, untouched(form_fields(schema)) | {"b": "1"}) == b'{"b":1}'
+
+
+def test_the_mask_in_an_edited_default_is_not_sent_as_the_secret():
+    schema = object_schema(db={"type": "object", "default": {"host": "a", "password": "**********"}})
+    with pytest.raises(InvalidInput, match="stands for a secret"):
+        form_payload(schema, {"db": '{"host": "b", "password": "**********"}'})
+    assert b"made-up" in form_payload(schema, {"db": '{"host": "b", "password": "made-up"}'})

@@ -36,6 +36,8 @@ _EXAMPLES: Final = {
     "duration": "PT1H30M",
     "uuid": "123e4567-e89b-42d3-a456-426614174000",
 }
+_MASK: Final = '"**********"'
+"""What Pydantic publishes in place of a secret inside a default."""
 _LINE_BREAK: Final = re.compile(r"\r\n?")
 _UNSAFE: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 """Characters that browsers alter or hide. A text that contains one is shown as JSON, with escapes."""
@@ -97,6 +99,7 @@ class Control:
         if not default and is_required and not self._is_nullable:
             default = "false" if kind == "boolean" else choices[0] if len(choices) == 1 else ""
         self.initial = current or (default if default != NULL or self._is_nullable else "") or None
+        self._shows_default = not current and not is_required
         shown = NULL if self.initial is None else self.initial
         # A tick box has no state for null, or for an absent value whose default is not published.
         if kind == "boolean" and (self._is_nullable or shown not in choices):
@@ -126,7 +129,7 @@ class Control:
     def is_unchanged(self, text: str | None) -> bool:
         """Return whether submitted text keeps the initial value. None stands for a field that was not sent.
 
-        An initial value of the wrong type is not kept, so that ``7`` can be corrected to ``"7"``.
+        A stored value of the wrong type is not kept, so that ``7`` can be corrected to ``"7"``.
         """
         field = self.field
         if field.kind == "boolean":
@@ -135,6 +138,8 @@ class Control:
             return True
         if _LINE_BREAK.sub("\n", text) != field.default:
             return False
+        if self._shows_default:
+            return True
         is_checked = text and field.kind not in ("json", "choice") and not self._schema.is_unchecked
         return not (is_checked and _misfit(self._schema, self.initial or NULL))
 
@@ -158,6 +163,8 @@ class Control:
             return self._empty()
         if kind == "json":
             require_unambiguous(text)
+            if self._shows_default and _MASK in self.field.default and _MASK in text:
+                raise ValueError(f"{_MASK} only stands for a secret; enter the secret, or undo your changes")
             return _compact(text)
         if kind == "choice":
             if text not in self._options:

@@ -130,9 +130,8 @@ class Form:
             text = submitted.get(control.field.name)
             is_unchanged = control.is_unchanged(text)
             is_edited = is_edited or not is_unchanged
-            is_missing = text is None and control.field.kind != "boolean"
-            stays_absent = not control.is_required and (is_missing or self._current is not None)
-            if is_unchanged and (key in members or stays_absent):
+            # A published default only describes the real one, so it is never sent for an optional field.
+            if is_unchanged and (key in members or not control.is_required):
                 continue
             try:
                 is_removed = key in self._unknown and not (text or "").strip()
@@ -171,7 +170,7 @@ def form_payload(
 ) -> bytes:
     """Return the JSON payload for a form that ``form_fields`` built from the same arguments.
 
-    A field that is unchanged keeps the value that it showed, or stays absent. An emptied field
+    An unchanged field keeps its value in ``current``, or stays absent. An emptied field
     becomes null if it is nullable, and an empty string if it is an optional text. If nothing was changed, the
     result is ``current``.
 
