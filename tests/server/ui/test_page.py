@@ -361,6 +361,7 @@ async def test_every_button_needs_a_reason_and_logs_it_with_the_name(client, sho
         assert buttons, name
         for address in buttons:
             target, fields = await dialog(client, address)
+            fields |= {key: "987654" for key in fields if key.startswith("limit.")}
             log = await engine.execute(TailEventsArgs(families=frozenset({Family.OPERATOR})))
             assert (await client.post(target, data={**fields, "reason": " "})).status_code == 400
             assert (await client.post(target, data=fields)).status_code == 303, address

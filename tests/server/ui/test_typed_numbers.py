@@ -152,3 +152,20 @@ def test_no_template_has_a_number_control():
     templates = list((files("flowfabric.server.ui") / "templates").iterdir())
     assert templates
     assert [one.name for one in templates if 'type="number"' in one.read_text()] == []
+
+
+async def test_a_quotas_dialog_keeps_a_limit_that_somebody_else_has_changed(client, ff):
+    quota = await ff.create_quota("mail", max_requests=100, max_concurrent=40)
+    form = await open_form(client, f"/ui/quotas/{quota.quota_policy_id}/limits")
+    await quota.change_limits(max_concurrent=1, reason="slow")
+    await form.send(client, {"max_requests_per_window": "50", "reason": "busy"})
+    limits = await quota.limits()
+    assert (limits.max_concurrent, limits.max_requests_per_window) == (1, 50)
+
+
+async def test_a_budgets_dialog_keeps_limits_that_somebody_else_has_changed_or_added(client, ff):
+    budget = await ff.create_budget("llm", hard={"tokens": 5, "cents": 900})
+    form = await open_form(client, f"/ui/budgets/{budget.budget_id}/limits")
+    await budget.change_limits(hard={"cents": 1, "calls": 2}, reason="costly")
+    await form.send(client, {"limit.tokens": "7", "reason": "busy"})
+    assert (await budget.status()).hard_limits == {"tokens": 7, "cents": 1, "calls": 2}

@@ -8,7 +8,7 @@ from flowfabric.client.budgets import limits_change
 from flowfabric.contracts.budgets import GetBudgetStatusArgs, RemoveBudgetOverridesArgs
 from flowfabric.contracts.quotas import ListQuotaPoliciesArgs, QuotaPoliciesPage
 from flowfabric.contracts.spending import BudgetsPage, ListBudgetsArgs, ListTopSpendersArgs
-from flowfabric.server.ui.forms import submitted_limit
+from flowfabric.server.ui.forms import edited_limit
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
@@ -38,7 +38,7 @@ async def budgets(request: PageRequest) -> Context:
     }
 
 
-@action("budgets/{budget_id}/limits", "change_budget_limits", fields={"limit.*": ()})
+@action("budgets/{budget_id}/limits", "change_budget_limits", fields={"limit.*": (), "shown.*": ()})
 async def change_limits(request: PageRequest) -> Dialog:
     """Change a budget's hard limits, leaving its soft limits unchanged."""
     budget = await request.read(GetBudgetStatusArgs(budget_id=request.path_id("budget_id")))
@@ -46,8 +46,13 @@ async def change_limits(request: PageRequest) -> Dialog:
     name = budget.name or budget.budget_id
 
     async def act(reason: str) -> FlashMessage:
-        limits = {key: submitted_limit(request, f"limit.{key}", f"The limit for {key}") for key in dimensions}
-        changed = {key: limit for key, limit in limits.items() if limit != budget.hard_limits.get(key, 0)}
+        limits = {
+            key: edited_limit(request, f"limit.{key}", f"The limit for {key}", budget.hard_limits.get(key, 0))
+            for key in dimensions
+        }
+        changed = {key: limit for key, limit in limits.items() if limit is not None}
+        if not changed:
+            return FlashMessage(f"No limit of {name} was changed.")
         await request.execute(limits_change(budget, changed, {}, reason))
         return FlashMessage(f"Changed the limits of {name}.")
 

@@ -111,13 +111,18 @@ class PayloadForm(FieldSet):
             InvalidForm({WHOLE: "expected Base64"}).report()
 
 
-def submitted_limit(request: PageRequest, name: str, label: str) -> int:
-    """Return the limit that was typed into the form's field ``name``.
+def edited_limit(request: PageRequest, name: str, label: str, current: int) -> int | None:
+    """Return the limit that was typed into the form's field ``name``, or None if it was not edited.
+
+    The field is compared with the value that the form showed, which somebody else may have changed since.
 
     Raises:
         Refused: the text is not a valid limit. The message begins with ``label``.
     """
+    if name not in request.form and any(field.startswith("shown.") for field in request.form):
+        return None
     try:
-        return parse_limit(request.form.get(name, ""))
+        limit = parse_limit(request.form.get(name, ""))
     except ValueError as error:
         raise refused(400, f"{label}: {error}.") from None
+    return None if str(limit) == request.form.get(f"shown.{name}", str(current)) else limit

@@ -10,7 +10,7 @@ from flowfabric.contracts.quotas import (
     ReadQuotaPolicyLimitsArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.server.ui.forms import submitted_limit
+from flowfabric.server.ui.forms import edited_limit
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
@@ -22,14 +22,21 @@ LIMITS: Final = {
 }
 
 
-@action("quotas/{quota_policy_id}/limits", "change_quota_limits", fields=dict.fromkeys(LIMITS, ()))
+@action(
+    "quotas/{quota_policy_id}/limits", "change_quota_limits", fields=dict.fromkeys((*LIMITS, "shown.*"), ())
+)
 async def change_quota_limits(request: PageRequest) -> Dialog:
     """Override the limits of a quota."""
     quota = await _read_quota(request)
     name = quota.name or quota.quota_policy_id
 
     async def act(reason: str) -> FlashMessage:
-        limits = {field: submitted_limit(request, field, label) for field, label in LIMITS.items()}
+        limits = {
+            field: edited_limit(request, field, label, getattr(quota, field))
+            for field, label in LIMITS.items()
+        }
+        if all(limit is None for limit in limits.values()):
+            return FlashMessage(f"No limit of {name} was changed.")
         await request.execute(
             ChangeQuotaLimitsArgs(quota_policy_id=quota.quota_policy_id, reason=reason, **limits)
         )
