@@ -174,3 +174,15 @@ async def test_a_bulk_action_is_forgotten_a_week_after_its_end(bed):
     assert await bed.unchanging(c.AdvanceBulkArgs(bulk_id=BULK_ID)) is not None
     await bed.advance(1)
     assert await bed.execute(DESCRIBE) is None
+
+
+async def test_a_deletion_keeps_and_lists_the_executions_that_end_after_the_preview(bed):
+    await failures(bed, 1)
+    claims, then = [await bed.start() for _ in range(3)], bed.clock.now_ms
+    bed.clock.now_ms += 1
+    for claim in claims:
+        await bed.fail(claim)
+    view = await complete_bulk(bed.engine, replace(REPLAY, act=BulkAct.DELETE, as_of=then))
+    late = sorted(claim.execution_id for claim in claims)
+    assert (view.done, view.refused, sorted(one.execution_id for one in view.refusals)) == (1, 3, late)
+    assert await replays(bed, late) == [0, 0, 0]

@@ -54,6 +54,9 @@ if TYPE_CHECKING:
 ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
 EXAMPLES: Final = 3
+ENDED_LATER: Final = (
+    "The run ended after the deletion was requested, so it was kept. Delete again to remove it."
+)
 PREVIEWED_FIELDS: Final = "created_at completed_at overlap phase blockers cancelled_by pause_reason"
 ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
@@ -190,10 +193,14 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     batch = {
         execution.execution_id: execution.replay_count
         for execution in selected
-        # A deletion must not pass over an execution in silence because it has ended a moment ago.
-        if (execution.created_at if request.act is BulkAct.DELETE else ended_or_created_at(execution))
-        <= until
+        if ended_or_created_at(execution) <= until
     }
+    # A deletion must not pass over an execution in silence because it has ended a moment ago.
+    late = [
+        BulkRefusal(execution_id=one.execution_id, code=errors.ExecutionNotEligible.code, message=ENDED_LATER)
+        for one in (selected if request.act is BulkAct.DELETE else ())
+        if one.created_at <= until < ended_or_created_at(one)
+    ]
     passes = progress.passes + (cursor is None)
     return replace(
         progress,
@@ -202,6 +209,8 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         passes=passes,
         in_flight=in_flight,
         children_left_out=progress.children_left_out + children,
+        refused=progress.refused + len(late),
+        refusals=(*progress.refusals, *late)[:REFUSALS_KEPT],
     )
 
 
