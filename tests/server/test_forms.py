@@ -125,3 +125,25 @@ def test_an_emptied_field_does_not_become_its_default():
     }
     with pytest.raises(errors.InvalidInput, match=r"\$.count: must not be empty"):
         form_payload(schema, {"count": ""})
+
+
+def pay_back(cents: int) -> None:
+    raise AssertionError("an approval calls nothing")
+
+
+async def test_a_link_takes_another_answer_once_an_edit_has_voided_the_first(ff, sim, client, monkeypatch):
+    monkeypatch.setenv("FF_PUBLIC_URL", PUBLIC)
+
+    @ff.handler
+    async def refund(task: Task):
+        return await task.approve_call(pay_back, {"cents": 9}, of=["ada", "bob"], quorum=2, editable=True)
+
+    async def answer(person, form):
+        link = held(await run.waitpoint_link("pay_back", person=person))
+        return (await client.post("/w/answer", json=link | {"form": form, "approved": True})).status_code
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    assert [await answer("ada", {}), await answer("ada", {"comment": "again"})] == [200, 409]
+    assert [await answer("bob", {"arguments.cents": "5"}), await answer("ada", {})] == [200, 200]
+    assert await run.result() == {"cents": 5}

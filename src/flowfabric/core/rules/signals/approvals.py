@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArgs
-from flowfabric.contracts.signals import SignalEffect
+from flowfabric.contracts.signals import LINK_SOURCE, SignalEffect
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.questions import (
@@ -30,6 +30,7 @@ from flowfabric.core.questions import (
     people_missing,
 )
 from flowfabric.core.records import (
+    Dedup,
     Execution,
     Key,
     Question,
@@ -43,7 +44,7 @@ from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once, resume_signal
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import close_waitpoints
-from flowfabric.core.rules.suspensions.payloads import put_aside
+from flowfabric.core.rules.suspensions.payloads import put_aside, sender_dedup_scope
 from flowfabric.core.rules.suspensions.resume import OUTCOMES, RESUMED, resume
 from flowfabric.core.rules.suspensions.waitpoints import (
     find_waitpoint,
@@ -170,17 +171,40 @@ def is_approving(payload: bytes | None) -> bool:
         ) from None
 
 
-def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
+def count_vote(
+    work: Work, waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None
+) -> SignalEffect:
     """Count a person's vote, replacing their earlier vote. ``waitpoint`` must be an editable copy."""
     approved = is_approving(payload)
     assert waitpoint.question is not None
     if approved and waitpoint.question.arguments:
-        waitpoint.question = _with_arguments(waitpoint.question, payload or b"")
+        question = _with_arguments(waitpoint.question, payload or b"")
+        if not question.votes:
+            _free_links(work, waitpoint)
+        waitpoint.question = question
     others = (vote for vote in waitpoint.question.votes if vote.by != person)
     waitpoint.question = replace(waitpoint.question, votes=(*others, Vote(person, approved, sequence)))
     if is_decided(waitpoint.question):
         return SignalEffect.RESUME_CONDITION_SATISFIED
     return SignalEffect.APPENDED_TO_WAITPOINT
+
+
+def personal_key(person: str) -> str:
+    """Return the idempotency key that limits a person's link to one answer."""
+    return f"person:{person}"
+
+
+def _free_links(work: Work, waitpoint: Waitpoint) -> None:
+    """Let the people whose votes become void answer through their links again.
+
+    A key that a sender has chosen stays: repeating that request must not undo the edit.
+    """
+    answers, scope = _answers(work, waitpoint), sender_dedup_scope(waitpoint.identity)
+    keys = {personal_key(signal.source_identity) for signal in answers}
+    keys |= {one.idempotency_key for one in answers if one.idempotency_key and one.source_type == LINK_SOURCE}
+    for used in work.read_all(Dedup, [f"{scope}/{key}" for key in sorted(keys)]):
+        if used is not None:
+            work.remove(used)
 
 
 def _with_arguments(question: Question, payload: bytes) -> Question:

@@ -68,7 +68,12 @@ from flowfabric.core.rules.shared.mailbox import MAILBOX, mailbox_identity, open
 from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import publish
-from flowfabric.core.rules.signals.approvals import count_vote, record_decision, require_valid_answer
+from flowfabric.core.rules.signals.approvals import (
+    count_vote,
+    personal_key,
+    record_decision,
+    require_valid_answer,
+)
 from flowfabric.core.rules.suspensions.payloads import require_valid_payload, sender_dedup_scope
 from flowfabric.core.rules.suspensions.resume import (
     RESUMED,
@@ -367,7 +372,7 @@ def _receive_with_token(work: Work, args: DeliverSignalArgs | BufferSignalArgs) 
     token, person = args.waitpoint_token, args.source_identity
     waitpoint = check_token(keyring(work), execution.namespace, addressed, token, work.now, person=person)
     if is_personal(waitpoint, token):
-        incoming = msgspec.structs.replace(incoming, idempotency_key=f"person:{person}", dedup_ttl_ms=None)
+        incoming = msgspec.structs.replace(incoming, idempotency_key=personal_key(person), dedup_ttl_ms=None)
     elif waitpoint.question is not None and not is_for_anybody(waitpoint.question):
         raise errors.Unauthorized("This approval has named approvers. Use an approver's personal link.")
     return receive(work, execution, waitpoint, incoming)
@@ -421,7 +426,7 @@ def _accept(
     waitpoint.signal_count += 1
     waitpoint.last_signal_at = work.now
     if is_approval(waitpoint):
-        effect = count_vote(waitpoint, incoming.source_identity, sequence, incoming.payload)
+        effect = count_vote(work, waitpoint, incoming.source_identity, sequence, incoming.payload)
     else:
         effect = _evaluate_or_buffer(work, execution, waitpoint, _as_buffered(sequence, incoming))
     record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
