@@ -49,3 +49,19 @@ def test_the_tail_of_everything_has_the_notes_and_the_end(shell, run):
 def test_an_answer_under_a_wrong_name_is_told_the_right_one(shell, run):
     assert shell.run("approve", run.execution_id, "--signal", "refund", "--as", "ada")[0] == 1
     assert "It waits for 'approval'" in shell.err
+
+
+@pytest.mark.parametrize("verb", ["approve", "refuse"])
+def test_the_verdict_is_added_to_the_payload_for_a_plain_wait(shell, verb):
+    ff = sync.FlowFabric()
+
+    @ff.handler
+    async def pay(task: Task):
+        return (await task.wait_for_signal("approval")).payload
+
+    with simulate(ff, url=shell.url) as sim:
+        shell.url = sim.url
+        run = ff.submit(pay)
+        sim.settle()
+        shell.out(verb, run.execution_id, "--payload", '{"comment": "seen"}')
+        assert run.result() == {"approved": verb == "approve", "comment": "seen"}

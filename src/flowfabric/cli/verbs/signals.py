@@ -58,20 +58,18 @@ EFFECTS: Final = {
 
 def approve(arguments: Namespace) -> int:
     """Run ``flowfabric approve`` or ``refuse``."""
-    payload = json_payload(arguments.payload, "the payload")
-    fields = parse_exact(payload)
+    fields = parse_exact(json_payload(arguments.payload, "the payload"))
     if isinstance(fields, dict):
         fields = {"approved": arguments.approved, **fields}
         if fields["approved"] and not arguments.approved:
             raise UsageError('the payload of a refusal has "approved" set to true. Leave that field out.')
-    answer = msgspec.json.encode(fields)
-    return run(_approve(arguments, answer, payload if arguments.approved else answer))
+    return run(_approve(arguments, msgspec.json.encode(fields)))
 
 
-async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
+async def _approve(arguments: Namespace, answer: bytes) -> int:
     """Answer the approval request named by ``--signal``.
 
-    If no such request is open, send ``payload`` as an ordinary signal with that name instead.
+    If no such request is open, send the answer as an ordinary signal with that name instead.
     """
     has_token = is_server(arguments.url) and variable("FF_TOKEN")
     by = arguments.identity or ("" if has_token else user_name())
@@ -93,7 +91,7 @@ async def _approve(arguments: Namespace, answer: bytes, payload: bytes) -> int:
                 signal_name=arguments.signal,
                 idempotency_suffix=waitpoint.waitpoint_id,
                 source_identity=arguments.identity or user_name(),
-                payload=payload,
+                payload=answer,
                 payload_encoding="json",
             )
         )
