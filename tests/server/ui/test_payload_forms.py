@@ -474,3 +474,14 @@ class TestWithCodecs:
             assert (await HtmlForm(page).send(client, changes)).status_code == 303
             await sim.settle()
         assert (received[0], received[-1]) == (Payment(5), Payment(6))
+
+
+async def test_the_inbox_does_not_report_a_repeated_answer_as_recorded(ff, sim, client):
+    await waiting(ff, sim, "complaint")
+    await sign_in(client, "operator")
+    form = await open_form(client, "/ui/inbox")
+    is_repeat = []
+    for comment in ("a", "b", "a"):
+        await form.send(client, {"pressed": "Approve", "answer.comment": comment})
+        is_repeat.append("nothing changed" in (await client.get("/ui/inbox")).text)
+    assert is_repeat == [False, False, True]

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
+from flowfabric.contracts.signals import SignalDuplicate
 from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.server.forms import is_outdated, question_fields, question_payload, recorded_numbers
 from flowfabric.server.problems import refused
@@ -110,7 +111,8 @@ async def _send(request: PageRequest, question: QuestionInfo, summary: str, payl
     command = AnswerQuestionArgs(
         execution_id=question.execution_id, name=question.waitpoint_id, by=by, payload=payload
     )
-    await send_answer(request, command, question.payload_schema)
+    if isinstance(await send_answer(request, command, question.payload_schema), SignalDuplicate):
+        return "This form has sent that answer before, so nothing changed. To send it again, use a new form."
     subject = question.question or question.name
     recorded = "" if question.choices else recorded_numbers(question, payload)
     if not recorded:
