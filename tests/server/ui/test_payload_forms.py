@@ -485,3 +485,14 @@ async def test_the_inbox_does_not_report_a_repeated_answer_as_recorded(ff, sim, 
         await form.send(client, {"pressed": "Approve", "answer.comment": comment})
         is_repeat.append("nothing changed" in (await client.get("/ui/inbox")).text)
     assert is_repeat == [False, False, True]
+
+
+async def test_a_form_of_another_schema_starts_nothing_and_shows_a_new_boxs_default(client, engine):
+    await sign_in(client, "operator")
+    form = await open_form(client, "/ui/start?kind=order")
+    earlier = (await open_form(client, "/ui/start?kind=search")).values["schema"]
+    response = await form.send(client, ORDER | {"input.gift": None, "schema": earlier})
+    assert (response.status_code, len(await executions(engine))) == (400, 0)
+    again = HtmlForm(response.text)
+    assert (again.values["input.quantity"], again.values["input.gift"]) == ("2", "on")
+    assert (await again.send(client)).status_code == 303

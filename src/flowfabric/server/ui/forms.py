@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -83,6 +84,12 @@ class PayloadForm(FieldSet):
             for field in form_fields(self._schema, current=current, is_optional=is_optional)
         ]
         super().__init__(prefix, fields, request.form if request.http.method == "POST" else None)
+        self.revision = hashlib.sha256(schema.encode()).hexdigest()[:16]
+        self._is_outdated = request.form.get("schema", self.revision) != self.revision
+        if self._is_outdated and self.values is not None:
+            # A browser sends nothing for an unticked box, nor for one that the form did not have.
+            ticked = [field.name for field in fields if field.kind == "boolean" and field.default == "true"]
+            self.values = dict.fromkeys(ticked, "true") | self.values
         self.formats = FORMATS if not schema and current is None else {}
         self.format = request.form.get("format", "json")
 
@@ -91,12 +98,14 @@ class PayloadForm(FieldSet):
 
         Raises:
             InvalidInput: some fields are invalid.
-            Refused: the form has fields that the schema no longer has. Their values must not get lost.
+            Refused: the schema has changed since the form was shown, or lacks some of its fields.
         """
         values = self.values or {}
         unknown = sorted(values.keys() - {field.name for field in self.fields})
         if unknown:
             raise refused(400, f"The form has no field {unknown[0][:64]!r} now. Check it, and send it again.")
+        if self._is_outdated:
+            raise refused(400, "The form's fields have changed. Check all of them, and send it again.")
         if self.format not in (formats := self.formats or ("json",)):
             raise refused(400, f"The format must be one of {', '.join(formats)}.")
         if self.format == "json":

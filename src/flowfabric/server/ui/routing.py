@@ -146,7 +146,7 @@ def action(
     """
     accepted = {"request": (), **({"reason": ()} if needs_reason else {}), **(fields or {})}
     if payload is not None:
-        accepted |= {payload: (), f"{payload}.*": (), "format": ()}
+        accepted |= {payload: (), f"{payload}.*": (), "format": (), "schema": ()}
     limit = BODY_BYTES if payload is None else DATA_BODY_BYTES
 
     def render(request: PageRequest, dialog: Dialog, status: int = 200, problem: str = "") -> Response:
