@@ -148,3 +148,17 @@ def test_a_form_converts_its_input_to_the_values_of_its_type():
 def test_an_answer_without_fields_has_one_input(schema, value):
     [field] = form_fields(schema)
     assert json.loads(form_payload(schema, {field.name: "7"})) == value
+
+
+async def test_only_the_routes_for_runs_say_that_an_ended_run_is_not_worth_a_retry(ff, sim, client):
+    @ff.handler
+    async def nothing() -> None: ...
+
+    run = await ff.submit(nothing)
+    await run.result()
+    bodies = [
+        (await client.post(path, json={"approved": True}, headers=token("boss"))).json()
+        for path in (f"/v1/runs/{run.execution_id}/signals/go", f"/v1/approvals/{run.execution_id}/go")
+    ]
+    assert [body["code"] for body in bodies] == ["execution_not_active"] * 2
+    assert [body["retryable"] for body in bodies] == [False, True]

@@ -15,7 +15,7 @@ from starlette.responses import Response, StreamingResponse
 from flowfabric import errors
 from flowfabric.app import FlowFabric
 from flowfabric.client.runs import Run
-from flowfabric.server.problems import CONTENDED, problem_of
+from flowfabric.server.problems import problem_of
 from flowfabric.util.sse import END
 
 __all__ = ["error_response", "event_stream", "find_run", "lifespan"]
@@ -84,10 +84,7 @@ async def error_response(request: Request, error: Exception) -> Response:
     """
     if not isinstance(error, errors.FlowFabricError):
         raise error
-    problem = problem_of(error)
-    if error.code in CONTENDED:
-        # The server calls these retryable for the sake of workers that compete for a claim.
-        problem.body["retryable"] = error.retryable
+    problem = problem_of(error, is_control_plane=False)
     if problem.is_fault:
         log.error("a %s request has failed", request.method, exc_info=error)
     return Response(problem.encode(), problem.status, problem.headers, problem.media_type)

@@ -56,7 +56,7 @@ CONTENDED: Final = (
     "no_active_lease",
     "waitpoint_not_found",
 )
-"""The error codes that mean that another caller won a race. They are reported as retryable contention."""
+"""The error codes that mean that another caller won a race. They are reported as contention."""
 INPUT_LIMITS: Final = ("signal_limit_exceeded", "flow_too_large")
 """The errors for limits that the request's own content exceeds, so that retrying later does not help."""
 STORE_KINDS: Final = {"store_timeout": "timeout", "store_corrupt": "protocol"}
@@ -93,13 +93,19 @@ class Problem(msgspec.Struct, frozen=True):
         return str(self.body["error"]).encode() if self.is_plain else msgspec.json.encode(self.body)
 
 
-def problem_of(error: errors.FlowFabricError) -> Problem:
-    """Return the error response for a FlowFabric error."""
+def problem_of(error: errors.FlowFabricError, *, is_control_plane: bool = True) -> Problem:
+    """Return the error response for a FlowFabric error.
+
+    The control plane calls every ``CONTENDED`` error retryable, for the sake of workers that compete for a
+    claim. Other clients are told whether repeating the request can help.
+    """
     if isinstance(error, errors.StoreReplaced):
         # This process is about to exit, and the restarted server will open the new store. Report the store as
         # unreachable, so that clients wait and retry.
         error = errors.StoreUnreachable()
     status, kind, retryable = _classify(error)
+    if error.code in CONTENDED and not is_control_plane:
+        retryable = error.retryable
     body: dict[str, Any] = {"error": mask(_headline(error))}
     if kind is not None:
         body["kind"] = kind
@@ -118,7 +124,9 @@ def problem_of(error: errors.FlowFabricError) -> Problem:
     return Problem(status, {**body, "code": code, "message": message, "details": details})
 
 
-def report(error: Exception, action: str, *, log_known: bool = True) -> Problem:
+def report(
+    error: Exception, action: str, *, log_known: bool = True, is_control_plane: bool = True
+) -> Problem:
     """Return the error response for an exception raised by ``action``, and log server faults in full.
 
     Batch routes pass ``log_known=False`` to log only unexpected errors: otherwise an unreachable store would
@@ -129,7 +137,7 @@ def report(error: Exception, action: str, *, log_known: bool = True) -> Problem:
     if not isinstance(error, errors.FlowFabricError):
         log.error("%s failed unexpectedly", action, exc_info=error)
         return Problem(500, {"error": "internal error", "retryable": False})
-    problem = problem_of(error)
+    problem = problem_of(error, is_control_plane=is_control_plane)
     if log_known and problem.is_fault:
         log.warning("%s failed: %s", action, error)
     return problem

@@ -167,7 +167,8 @@ class ApiRequest:
     def report(self, error: Exception, action: str, *, log_known: bool = True) -> Problem:
         """Convert an error to a ``Problem``, log it if needed, and pass it to the readiness check."""
         self.service.commits.note_failure(error)
-        return report(error, action, log_known=log_known)
+        is_control_plane = not self.route.path.startswith("/v1/runs")
+        return report(error, action, log_known=log_known, is_control_plane=is_control_plane)
 
     async def wait_for(self, work: Coroutine[Any, Any, R]) -> R:
         """Await a long-running coroutine, aborting it if the server stops or the token becomes invalid.
