@@ -346,6 +346,8 @@ class ClaimedWork(Value):
     """The parameter that a plain input was given for, if it was given by name."""
     input_revision: Amount = 0
     """A number that grows whenever the input is corrected; 0 for the submitted input."""
+    has_unchecked_input: bool = False
+    """Whether the input has replaced the one that earlier runs accepted, so that it must be validated."""
     trusts_journal: bool = False
     """Whether a replay or a fork has accepted that the present input may change compensations."""
     journal_lock: str | None = None

@@ -318,6 +318,9 @@ def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: b
     if has_begun and claim.journal_format < FORMAT_3 and not (parameters.single or parameters.required):
         # An earlier release began this run, and gave such a handler no arguments.
         return {}
+    if has_begun and claim.has_unchecked_input:
+        # The earlier runs accepted another input, so validators may still reject this one.
+        parameters.decode(claim.input_payload, claim.payload_encoding)
     # The releases that began runs in earlier formats did not let a parameter's validators change its value.
     is_constrained = not has_begun or claim.journal_format >= FORMAT_4
     return parameters.decode(

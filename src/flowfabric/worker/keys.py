@@ -53,7 +53,7 @@ async def settle_keys(
             command = RequestLockArgs(**fields, lock=lock)
     except Undecodable as error:
         entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
-        if entries and not has_begun:
+        if entries and not (has_begun or claim.has_unchecked_input):
             return await settle_keys(handler, leased, has_begun=True)
         return HeldBack(leased.lease.storable(f"{INPUT_MISFIT}: {error}", error), has_begun=bool(entries))
     if command is None:

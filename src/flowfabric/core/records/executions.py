@@ -463,6 +463,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The release of the worker code that most recently could not continue the execution."""
     has_unfit_input: bool = False
     """Whether the latest lease ended because the input does not fit the handler or the journal."""
+    has_unchecked_input: bool = False
+    """Whether the input was replaced, and no run of the handler has shown yet that it accepts the new one."""
     has_stale_quota_key: bool = False
     """Whether the input was replaced, so that a worker has yet to compute the quota key from the new one."""
     owes_admission: bool = False

@@ -104,7 +104,7 @@ def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
     return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at, failed_try=args.failed_try)
 
 
-def _record(
+def _record(  # noqa: C901 - a helper would cost every step a call
     work: Work,
     args: RecordStepArgs | RecordSleepArgs,
     kind: JournalKind,
@@ -157,6 +157,8 @@ def _record(
             _end_waits(work, execution, step)
         if step is not None and step.withdrawn_question is not None:
             _withdraw_question(work, execution, step.withdrawn_question)
+        if execution.has_unchecked_input and execution.rollback is None:
+            work.edit(execution).has_unchecked_input = False
         if execution.lost_leases and entry.process is None:
             reset_lost_leases(work.edit(execution))
     elif entry.kind != kind or (role and entry.role and entry.role != role):

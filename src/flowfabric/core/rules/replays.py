@@ -172,6 +172,7 @@ def _correct(
     """Apply a replay's trust, submission and limits. ``execution`` must be an editable copy."""
     execution.trusts_journal, execution.has_unfit_input = args.trust_journal, False
     if submission is not None:
+        execution.has_unchecked_input |= is_new_input(execution, submission)
         apply_submission(work, execution, submission, computes_quota_key=args.quota_key is None)
     if args.trust_journal:
         execution.trusted_revision = execution.input_revision

@@ -62,6 +62,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
     if args.unreached_steps:
         publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
     if execution.rollback is None:
+        execution.has_unchecked_input = False
         end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
         if args.writes_state:
             write_state(work, execution, args.state_payload, args.state_encoding)
@@ -97,6 +98,7 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     # During a rollback, the stored details of the original failure must not be overwritten.
     if execution.rollback is None:
         _keep_failure_details(work, execution, args)
+        execution.has_unchecked_input = False
     policy = (
         None if execution.rollback or args.is_final else retry_policy_of(execution, args.retry_policy_json)
     )

@@ -454,6 +454,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
             claim,
             input_name=execution.input_name,
             input_revision=execution.input_revision,
+            has_unchecked_input=execution.has_unchecked_input and execution.rollback is None,
             trusts_journal=execution.trusted_revision == execution.input_revision > 0,
             journal_lock=None if former is None or former.revision is None else former.name,
             suits_any_empty_lock=former is not None and suits_any_empty_lock(execution, former),

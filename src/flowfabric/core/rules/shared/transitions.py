@@ -417,6 +417,7 @@ def suspend_attempt(
 ) -> None:
     """Release the lease and suspend the execution until a signal, an operator or a timeout resumes it."""
     release_lease(work, execution, "suspend")
+    execution.has_unchecked_input &= execution.rollback is not None
     reset_lost_leases(execution)
     interrupt_attempt(work, execution, suspension_id)
     execution.phase = LifecyclePhase.SUSPENDED
