@@ -84,7 +84,7 @@ async def test_an_invalid_answer_is_corrected_in_its_card(open_page, shop, conso
     await page.get_by_label("Method").select_option("voucher")
     await page.get_by_text("Comment").first.click()
     await page.get_by_label("Comment").fill("two\nlines")
-    await button(page, "Refuse").click()
+    await button(page, "Approve").click()
     await expect_error(page, "Cents", "must not be empty", console)
     await page.get_by_label("Cents").fill("250")
     await button(page, "Refuse").click()

@@ -6,10 +6,12 @@ Escalations and deadlines are computed from the current time, so they need no ti
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.states import WaitpointState
+from flowfabric.util.json_text import exact_text, parse_exact
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Question, Waitpoint
@@ -71,6 +73,16 @@ def is_decided(question: Question) -> bool:
     """Return whether the approval has been refused or has reached its quorum."""
     assert question.terms is not None
     return len(question.votes) >= question.terms.quorum or not all(vote.approved for vote in question.votes)
+
+
+def refusal_schema(schema: str) -> str:
+    """Return the schema of an approval's answer as it applies to a refusal, which needs no other field."""
+    with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        root = parse_exact(schema)
+        top = root["$defs"][root["$ref"].rpartition("/")[2]] if "$ref" in root else root
+        del top["required"]
+        return exact_text(root)
+    return schema
 
 
 def is_same_json(first: str | bytes, second: str | bytes) -> bool:

@@ -496,3 +496,29 @@ async def test_a_form_of_another_schema_starts_nothing_and_shows_a_new_boxs_defa
     again = HtmlForm(response.text)
     assert (again.values["input.quantity"], again.values["input.gift"]) == ("2", "on")
     assert (await again.send(client)).status_code == 303
+
+
+@dataclass
+class Grant:
+    approved: bool
+    cents: int
+    comment: str = ""
+
+
+async def test_a_refusal_needs_none_of_the_required_fields_but_an_approval_does(ff, sim, client):
+    @ff.handler
+    async def grant(task: Task):
+        decision = await task.wait_for_approval(payload_type=Grant)
+        await task.sleep(1)
+        return decision.approved, decision.answers[0].payload.comment
+
+    run = await waiting(ff, sim, grant)
+    await sign_in(client, "operator")
+    form = await open_form(client, "/ui/inbox")
+    assert 'value="Refuse" formnovalidate' in (await client.get("/ui/inbox")).text
+    assert (await form.send(client, {"pressed": "Approve"})).status_code == 400
+    refusal = {"pressed": "Refuse", "answer.comment": "no"}
+    assert (await form.send(client, refusal | {"by": ""})).status_code == 400
+    assert (await form.send(client, refusal | {"check": "1"})).status_code == 204
+    assert (await form.send(client, refusal)).status_code == 303
+    assert await run.result() == [False, "no"]

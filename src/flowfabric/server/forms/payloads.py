@@ -119,8 +119,8 @@ class Form:
         ]
         return [replace(field, required=False) for field in fields] if self._is_optional else fields
 
-    def read(self, submitted: Mapping[str, str]) -> str:
-        """Return the JSON text for the submitted values.
+    def read(self, submitted: Mapping[str, str], *, is_partial: bool = False) -> str:
+        """Return the JSON text for the submitted values. With ``is_partial``, any field may be left empty.
 
         Raises:
             InvalidForm: some fields are invalid.
@@ -137,7 +137,8 @@ class Form:
                 is_removed = key in self._unknown and not (text or "").strip()
                 value = None if is_removed else control.read(text)
             except ValueError as error:
-                problems[control.field.name] = str(error)
+                if text or not is_partial:
+                    problems[control.field.name] = str(error)
                 continue
             if control is self._whole:
                 return value or NULL

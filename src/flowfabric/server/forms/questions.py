@@ -59,7 +59,7 @@ def question_payload(question: QuestionInfo, submitted: Mapping[str, str], *, ap
     problems: dict[str, str] = {}
     for name, form in forms.items():
         try:
-            texts[name] = form.read(submitted)
+            texts[name] = form.read(submitted, is_partial=approved is False)
         except InvalidForm as error:
             problems |= error.problems
     if problems:

@@ -61,7 +61,7 @@ async function send(link, answer) {
     element("who").focus();
     return "Please enter your name.";
   }
-  if (!element("form").reportValidity()) return "";
+  if (answer.approved !== false && !element("form").reportValidity()) return "";
   const { status, body } = await post("answer", link, { name: link.n, who, ...answer });
   showErrors(body.field_errors || {});
   if (document.querySelector("[aria-invalid=true]")) return INVALID;

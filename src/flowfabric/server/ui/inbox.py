@@ -12,6 +12,7 @@ from flowfabric import errors
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
 from flowfabric.contracts.signals import SignalDuplicate
 from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.rules.signals.approvals import require_valid_vote
 from flowfabric.server.forms import is_outdated, question_fields, question_payload, recorded_numbers
 from flowfabric.server.problems import refused
 from flowfabric.server.routing import DATA_BODY_BYTES
@@ -70,7 +71,9 @@ async def answer(request: PageRequest) -> Response:
     try:
         summary, payload = _read_answer(request, question, form.values or {})
         if "check" in request.form:
-            if rule := question.payload_schema and payload_misfit(question.payload_schema, payload, "json"):
+            if question.quorum:
+                require_valid_vote(question.payload_schema, payload, "json")
+            elif rule := question.payload_schema and payload_misfit(question.payload_schema, payload, "json"):
                 raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")  # noqa: TRY301 - it is shown like the others
             return Response(status_code=204)
         message = await _send(request, question, summary, payload)
@@ -96,6 +99,9 @@ def _read_answer(
         return f"Answered “{pressed}”", question.choices[pressed].encode()
     if question.quorum and pressed in _VERDICTS:
         approved = _VERDICTS[pressed]
+        if not approved and request.form.get("by") == "":
+            # The browser checks no field of a refusal.
+            raise errors.InvalidInput(field="by", rule="the name of the person who refuses")
         return "Approved" if approved else "Refused", question_payload(question, submitted, approved=approved)
     if not question.quorum and not question.choices:
         return "Answered", question_payload(question, submitted, approved=None)

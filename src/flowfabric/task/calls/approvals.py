@@ -379,13 +379,15 @@ class ApprovalWait:
     def _as_refusal(self, payload: bytes) -> Any:
         """Return the payload of an invalid answer if the answer is a refusal, or else None.
 
-        The payload is decoded without validation. If that fails too, only ``approved=False`` is kept.
+        The payload is decoded without validation. If that fails too, it becomes an ``Approval``.
         """
         with suppress(Undecodable):
             if not decode_value(payload, None, dict).get("approved", True):
                 for data in (payload, b'{"approved":false}'):
                     with suppress(Undecodable):
                         return decode_accepted(data, None, self._payload_type)
+                with suppress(Undecodable):
+                    return decode_value(payload, None, Approval)
                 return Approval(approved=False)
         return None
 

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -21,6 +22,7 @@ from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArg
 from flowfabric.contracts.signals import LINK_SOURCE, SignalEffect
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.core.questions import (
     is_approval,
     is_decided,
@@ -28,6 +30,7 @@ from flowfabric.core.questions import (
     is_same_json,
     may_answer,
     people_missing,
+    refusal_schema,
 )
 from flowfabric.core.records import (
     Dedup,
@@ -171,6 +174,17 @@ def is_approving(payload: bytes | None) -> bool:
         ) from None
 
 
+def require_valid_vote(schema: str, payload: bytes | None, encoding: str | None) -> None:
+    """Raise ``InvalidInput`` if a vote does not match its approval's schema. A refusal may omit fields."""
+    if not schema or (problem := payload_misfit(schema, payload, encoding)) is None:
+        return
+    with suppress(errors.InvalidInput):
+        if not is_approving(payload):
+            problem = payload_misfit(refusal_schema(schema), payload, encoding)
+    if problem is not None:
+        raise errors.InvalidInput(field="payload", rule=problem, rule_is="problem")
+
+
 def count_vote(
     work: Work, waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None
 ) -> SignalEffect:
@@ -232,13 +246,16 @@ def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> N
     """Journal the votes, close the approval and wake the handler. Both records must be editable copies."""
     assert waitpoint.question is not None
     answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
+    schema, last = waitpoint.payload_schema, answers[-1]
+    # A refusal that omits required fields must not look to the worker as if its type had changed.
+    is_checked = bool(schema) and payload_misfit(schema, last.payload, last.payload_encoding) is None
     journal_once(
         work,
         execution,
         waitpoint.question.place,
         answers,
         Role.WAIT,
-        is_checked=bool(waitpoint.payload_schema),
+        is_checked=is_checked,
         started_at=waitpoint.question.asked_at,
     )
     if waitpoint.state == WaitpointState.ACTIVE:

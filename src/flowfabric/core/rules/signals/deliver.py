@@ -73,6 +73,7 @@ from flowfabric.core.rules.signals.approvals import (
     personal_key,
     record_decision,
     require_valid_answer,
+    require_valid_vote,
 )
 from flowfabric.core.rules.suspensions.payloads import require_valid_payload, sender_dedup_scope
 from flowfabric.core.rules.suspensions.resume import (
@@ -419,7 +420,9 @@ def _accept(
     """
     if is_approval(waitpoint):
         require_valid_answer(work, waitpoint, incoming.source_identity, incoming.signal_name)
-    require_valid_payload(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
+        require_valid_vote(waitpoint.payload_schema, incoming.payload, incoming.payload_encoding)
+    else:
+        require_valid_payload(waitpoint, incoming.signal_name, incoming.payload, incoming.payload_encoding)
     _check_signal_limits(execution, waitpoint, incoming)
     execution, waitpoint = work.edit(execution), work.edit(waitpoint)
     sequence = next_sequence(execution)
