@@ -474,3 +474,51 @@ class TestWithCodecs:
             assert (await HtmlForm(page).send(client, changes)).status_code == 303
             await sim.settle()
         assert (received[0], received[-1]) == (Payment(5), Payment(6))
+
+
+async def test_the_inbox_does_not_report_a_repeated_answer_as_recorded(ff, sim, client):
+    await waiting(ff, sim, "complaint")
+    await sign_in(client, "operator")
+    form = await open_form(client, "/ui/inbox")
+    is_repeat = []
+    for comment in ("a", "b", "a"):
+        await form.send(client, {"pressed": "Approve", "answer.comment": comment})
+        is_repeat.append("nothing changed" in (await client.get("/ui/inbox")).text)
+    assert is_repeat == [False, False, True]
+
+
+async def test_a_form_of_another_schema_starts_nothing_and_shows_a_new_boxs_default(client, engine):
+    await sign_in(client, "operator")
+    form = await open_form(client, "/ui/start?kind=order")
+    earlier = (await open_form(client, "/ui/start?kind=search")).values["schema"]
+    response = await form.send(client, ORDER | {"input.gift": None, "schema": earlier})
+    assert (response.status_code, len(await executions(engine))) == (400, 0)
+    again = HtmlForm(response.text)
+    assert (again.values["input.quantity"], again.values["input.gift"]) == ("2", "on")
+    assert (await again.send(client)).status_code == 303
+
+
+@dataclass
+class Grant:
+    approved: bool
+    cents: int
+    comment: str = ""
+
+
+async def test_a_refusal_needs_none_of_the_required_fields_but_an_approval_does(ff, sim, client):
+    @ff.handler
+    async def grant(task: Task):
+        decision = await task.wait_for_approval(payload_type=Grant)
+        await task.sleep(1)
+        return decision.approved, decision.answers[0].payload.comment
+
+    run = await waiting(ff, sim, grant)
+    await sign_in(client, "operator")
+    form = await open_form(client, "/ui/inbox")
+    assert 'value="Refuse" formnovalidate' in (await client.get("/ui/inbox")).text
+    assert (await form.send(client, {"pressed": "Approve"})).status_code == 400
+    refusal = {"pressed": "Refuse", "answer.comment": "no"}
+    assert (await form.send(client, refusal | {"by": ""})).status_code == 400
+    assert (await form.send(client, refusal | {"check": "1"})).status_code == 204
+    assert (await form.send(client, refusal)).status_code == 303
+    assert await run.result() == [False, "no"]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.core.payload_marks import CLASS_KEY, split_labels, with_labels, without_class_tags
+from flowfabric.core.payload_edits import with_marks_of
+from flowfabric.core.payload_marks import CLASS_KEY, split_labels
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms.fields import Control, FormField
 from flowfabric.server.forms.schemas import NULL, Schema, parse_schema, resolve
@@ -24,8 +24,6 @@ FIELDS_MAX: Final = 50
 """The number of properties above which an object is shown as one JSON field."""
 
 _MEMBER_NAME: Final = re.compile(r'\s*[{,]\s*(("(?:[^"\\]|\\.)*")\s*):\s*')
-_PART: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[{\[]|[^\s,:{}\[\]"]+')
-"""A key or a value in JSON text. Each has one type label."""
 _DECODER: Final = json.JSONDecoder()
 _PATH: Final = re.compile(r"\$((?:\.\w+|\[[^\]]*\])*)(?:: '([^']*)' is missing)?(?:: )?")
 
@@ -121,8 +119,8 @@ class Form:
         ]
         return [replace(field, required=False) for field in fields] if self._is_optional else fields
 
-    def read(self, submitted: Mapping[str, str]) -> str:
-        """Return the JSON text for the submitted values.
+    def read(self, submitted: Mapping[str, str], *, is_partial: bool = False) -> str:
+        """Return the JSON text for the submitted values. With ``is_partial``, any field may be left empty.
 
         Raises:
             InvalidForm: some fields are invalid.
@@ -132,15 +130,15 @@ class Form:
             text = submitted.get(control.field.name)
             is_unchanged = control.is_unchanged(text)
             is_edited = is_edited or not is_unchanged
-            is_missing = text is None and control.field.kind != "boolean"
-            stays_absent = not control.is_required and (is_missing or self._current is not None)
-            if is_unchanged and (key in members or stays_absent):
+            # A published default only describes the real one, so it is never sent for an optional field.
+            if is_unchanged and (key in members or not control.is_required):
                 continue
             try:
                 is_removed = key in self._unknown and not (text or "").strip()
                 value = None if is_removed else control.read(text)
             except ValueError as error:
-                problems[control.field.name] = str(error)
+                if text or not is_partial:
+                    problems[control.field.name] = str(error)
                 continue
             if control is self._whole:
                 return value or NULL
@@ -173,7 +171,7 @@ def form_payload(
 ) -> bytes:
     """Return the JSON payload for a form that ``form_fields`` built from the same arguments.
 
-    A field that is unchanged keeps the value that it showed, or stays absent. An emptied field
+    An unchanged field keeps its value in ``current``, or stays absent. An emptied field
     becomes null if it is nullable, and an empty string if it is an optional text. If nothing was changed, the
     result is ``current``.
 
@@ -187,7 +185,12 @@ def form_payload(
         error.report()
     if current is None:
         return (text or NULL).encode()
-    return current if text is None or text == _document(current) else _with_kept_labels(text, current)
+    if text is None or text == _document(current):
+        return current
+    try:
+        return with_marks_of(current, text.encode())
+    except ValueError as error:
+        raise InvalidInput(field="payload", rule=str(error), rule_is="problem") from None
 
 
 def field_errors(fields: Iterable[FormField], error: Exception) -> dict[str, str]:
@@ -240,23 +243,6 @@ def _document(payload: bytes) -> str | None:
     except (ValueError, RecursionError):
         return None
     return text
-
-
-def _with_kept_labels(text: str, current: bytes) -> bytes:
-    """Return an edited object with the type labels, such as time zones, of its unchanged members."""
-    labels = split_labels(current)[1]
-    before, after = members_of(_document(current) or ""), members_of(text)
-    if not (labels and before and after):
-        return text.encode()
-
-    def count(member: Member) -> int:
-        is_tag = member.key == CLASS_KEY.decode()
-        return 0 if is_tag else 1 + len(_PART.findall(without_class_tags(member.value.encode())))
-
-    rest = iter(labels[1:])
-    old = {member: list(islice(rest, count(member))) for member in before.values()}
-    kept = [label for member in after.values() for label in old.get(member, [""] * count(member))]
-    return with_labels(text.encode(), [labels[0], *kept])
 
 
 def _is_name(name: str) -> bool:

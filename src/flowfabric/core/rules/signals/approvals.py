@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -18,9 +19,10 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArgs
-from flowfabric.contracts.signals import SignalEffect
+from flowfabric.contracts.signals import LINK_SOURCE, SignalEffect
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.core.questions import (
     is_approval,
     is_decided,
@@ -28,8 +30,10 @@ from flowfabric.core.questions import (
     is_same_json,
     may_answer,
     people_missing,
+    refusal_schema,
 )
 from flowfabric.core.records import (
+    Dedup,
     Execution,
     Key,
     Question,
@@ -43,7 +47,7 @@ from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once, resume_signal
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import close_waitpoints
-from flowfabric.core.rules.suspensions.payloads import put_aside
+from flowfabric.core.rules.suspensions.payloads import put_aside, sender_dedup_scope
 from flowfabric.core.rules.suspensions.resume import OUTCOMES, RESUMED, resume
 from flowfabric.core.rules.suspensions.waitpoints import (
     find_waitpoint,
@@ -170,17 +174,51 @@ def is_approving(payload: bytes | None) -> bool:
         ) from None
 
 
-def count_vote(waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None) -> SignalEffect:
+def require_valid_vote(schema: str, payload: bytes | None, encoding: str | None) -> None:
+    """Raise ``InvalidInput`` if a vote does not match its approval's schema. A refusal may omit fields."""
+    if not schema or (problem := payload_misfit(schema, payload, encoding)) is None:
+        return
+    with suppress(errors.InvalidInput):
+        if not is_approving(payload):
+            problem = payload_misfit(refusal_schema(schema), payload, encoding)
+    if problem is not None:
+        raise errors.InvalidInput(field="payload", rule=problem, rule_is="problem")
+
+
+def count_vote(
+    work: Work, waitpoint: Waitpoint, person: str, sequence: int, payload: bytes | None
+) -> SignalEffect:
     """Count a person's vote, replacing their earlier vote. ``waitpoint`` must be an editable copy."""
     approved = is_approving(payload)
     assert waitpoint.question is not None
     if approved and waitpoint.question.arguments:
-        waitpoint.question = _with_arguments(waitpoint.question, payload or b"")
+        question = _with_arguments(waitpoint.question, payload or b"")
+        if not question.votes:
+            _free_links(work, waitpoint)
+        waitpoint.question = question
     others = (vote for vote in waitpoint.question.votes if vote.by != person)
     waitpoint.question = replace(waitpoint.question, votes=(*others, Vote(person, approved, sequence)))
     if is_decided(waitpoint.question):
         return SignalEffect.RESUME_CONDITION_SATISFIED
     return SignalEffect.APPENDED_TO_WAITPOINT
+
+
+def personal_key(person: str) -> str:
+    """Return the idempotency key that limits a person's link to one answer."""
+    return f"person:{person}"
+
+
+def _free_links(work: Work, waitpoint: Waitpoint) -> None:
+    """Let the people whose votes become void answer through their links again.
+
+    A key that a sender has chosen stays: repeating that request must not undo the edit.
+    """
+    answers, scope = _answers(work, waitpoint), sender_dedup_scope(waitpoint.identity)
+    keys = {personal_key(signal.source_identity) for signal in answers}
+    keys |= {one.idempotency_key for one in answers if one.idempotency_key and one.source_type == LINK_SOURCE}
+    for used in work.read_all(Dedup, [f"{scope}/{key}" for key in sorted(keys)]):
+        if used is not None:
+            work.remove(used)
 
 
 def _with_arguments(question: Question, payload: bytes) -> Question:
@@ -208,13 +246,16 @@ def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> N
     """Journal the votes, close the approval and wake the handler. Both records must be editable copies."""
     assert waitpoint.question is not None
     answers = [resume_signal(signal) for signal in _answers(work, waitpoint)]
+    schema, last = waitpoint.payload_schema, answers[-1]
+    # A refusal that omits required fields must not look to the worker as if its type had changed.
+    is_checked = bool(schema) and payload_misfit(schema, last.payload, last.payload_encoding) is None
     journal_once(
         work,
         execution,
         waitpoint.question.place,
         answers,
         Role.WAIT,
-        is_checked=bool(waitpoint.payload_schema),
+        is_checked=is_checked,
         started_at=waitpoint.question.asked_at,
     )
     if waitpoint.state == WaitpointState.ACTIVE:
