@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from flowfabric import Task
+from flowfabric import Fatal, Task
 from flowfabric.client.submissions import SubmitOptions
 from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
 from flowfabric.core.records import Execution
@@ -72,3 +72,60 @@ async def test_a_replay_and_a_fork_count_the_deadline_again(ff, sim, given, firs
     instant_is_ahead = (given, first_end) == ("instant", "cancelled early")
     assert view.public_state == "expired"
     assert view.completed_at == (began + (3 if instant_is_ahead else 4) * HOUR).timestamp() * 1_000
+
+
+@pytest.mark.parametrize("door", ["replay", "replay twice", "correction", "child", "member"])
+@pytest.mark.parametrize("lock", [None, "news"])
+async def test_a_replay_waits_for_the_start_time_that_the_run_had_not_reached(ff, sim, door, lock):
+    outage, published = [True], []
+
+    @ff.handler(lock=lock)
+    async def publish(text: str) -> None:
+        published.append(text)
+
+    @ff.handler
+    async def build(task: Task) -> None:
+        if door == "child":
+            await task.submit(publish, "news", delay=3 * HOUR)
+        if outage:
+            raise Fatal("the server is down")
+
+    if door == "member":
+        flow = ff.flow("release")
+        flow.add(publish, "news", after=[flow.add(build)], delay=3 * HOUR)
+        await ff.submit_flow(flow)
+    elif door == "child":
+        await ff.submit(build)
+    else:
+        run = await ff.submit(publish, "news", delay=3 * HOUR)
+        await run.cancel()
+    await sim.advance(HOUR)
+    outage.clear()
+    if door in ("child", "member"):
+        assert await ff.runs(state="failed").replay(keep_journal=True) == 1
+        assert await ff.runs(state="skipped").replay() == (door == "member")
+    else:
+        await run.replay(input="corrected" if door == "correction" else None)
+    if door == "replay twice":
+        await run.cancel()
+        await run.replay()
+    await sim.advance(1.9 * HOUR)
+    assert published == []
+    await sim.advance(0.2 * HOUR)
+    assert len(published) == 1
+
+
+async def test_a_corrected_parent_replaces_the_delay_of_its_child(ff, sim):
+    remind = ff.handler(lambda: None, name="remind")
+
+    @ff.handler
+    async def plan(task: Task, hours: int) -> None:
+        await task.call(remind, delay=hours * HOUR)
+
+    run = await ff.submit(plan, 3)
+    await sim.settle()
+    await run.cancel()
+    await sim.settle()
+    await run.replay(input=0, keep_journal=True)
+    await sim.advance(60)
+    assert await run.state() == "completed"

@@ -228,6 +228,7 @@ def apply_options(work: Work, execution: Execution, submission: CreateExecutionA
         declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
         policy = merge_policies(new.policy, declarations[0].policy if declarations else None)
         change_limits(work, execution, {} if policy is None else policy.limits or {})
+    remove_blocker(execution, BlockerKind.TIME)
     for blocker in () if version else new.blockers:
         add_blocker(execution, blocker)
     merge_tags(work, execution, new.tags)

@@ -524,6 +524,7 @@ def end_execution(
     execution.cancelled_from = execution.phase if outcome is TerminalOutcome.CANCELLED else None
     execution.phase = LifecyclePhase.TERMINAL
     execution.outcome = outcome
+    execution.delayed_until = _awaited_start(execution) if execution.blockers else None
     execution.blockers = ()
     execution.pause_reason = execution.grant = execution.suspension_id = execution.waitpoint_id = None
     execution.lacks_headroom = False
@@ -568,6 +569,13 @@ def end_execution(
         _wake_schedule(work, execution)
 
 
+def _awaited_start(execution: Execution) -> int | None:
+    """Return the end of the delay of an execution that has not started, or None."""
+    if execution.first_claimed_at is not None:
+        return None
+    return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)
+
+
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:
     """Make a finished execution runnable again. The next claim starts a new attempt.
 
@@ -606,5 +614,6 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
             execution.set_version(0)
         execution.published_waitpoint_ids = ()
         execution.notes_version = 0
-    make_runnable(work, execution)
+    start_at, execution.delayed_until = execution.delayed_until or 0, None
+    make_runnable(work, execution, delay_blocker(work, start_at, BlockingReason.WAITING_FOR_DELAY))
     queue_status_message(work, execution, "reopened")
