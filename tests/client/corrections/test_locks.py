@@ -245,3 +245,22 @@ async def test_a_journal_of_an_earlier_format_moves_between_locks_without_a_stat
             assert await run.result() == "account/b"
         elif not is_refused:
             assert "results from the state of 'account/a'" in await why(sim, run)
+
+
+@pytest.mark.parametrize("corrects", [False, True])
+async def test_a_kept_journal_does_not_apply_a_change_of_the_state_twice(ff, sim, corrects):
+    @ff.handler(lock=by_account)
+    async def deposit(task: Task, account: str, cents: int) -> None:
+        await task.step("send", int)
+        await task.set_state((await task.state(int) or 0) + cents)
+
+    run = await ff.submit(deposit.bind("a", 5))
+    await run.result()
+    await sim.settle()
+    before = await dump(sim.engine.store)
+    with pytest.raises(errors.ReplayNotAllowed, match="a second time"):
+        await run.replay(input=deposit.bind("a", 6) if corrects else None, keep_journal=True)
+    assert await dump(sim.engine.store) == before
+    await run.replay(trust_journal=True)
+    await run.result()
+    assert await ff.state("account/a") == 10

@@ -42,6 +42,8 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     follows_state: bool = False
     """Whether the journal has a result that was recorded after the handler had read the state."""
     stopping: tuple[StoppingHandler, ...] = ()
+    has_set_state: bool = False
+    """Whether the execution has completed with a new state under this request."""
 
 
 class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -164,6 +164,18 @@ def _refuse_journal(work: Work, execution: Execution, submission: CreateExecutio
         has_compensations=execution.compensations > 0,
         advice="Replay it without the journal" if is_terminal(execution) else "Cancel it to start again",
     )
+    # ``set_state`` is not journalled, so the handler would apply its change to its own result.
+    held = execution.lock
+    if (
+        held is not None
+        and held.has_set_state
+        and (submission is None or submission.lock in (None, held.name))
+    ):
+        raise errors.ReplayNotAllowed(
+            f"The execution has completed and set the state of the lock {held.name!r}, and a replay would "
+            "apply that change a second time. Pass trust_journal (--trust-journal) if it should.",
+            execution_id=execution.execution_id,
+        )
 
 
 def _correct(

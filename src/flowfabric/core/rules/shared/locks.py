@@ -182,6 +182,8 @@ def refuse_lock_of_ancestor(work: Work, parent: Execution | None, name: str) -> 
 def write_state(work: Work, execution: Execution, data: bytes | None, encoding: str | None) -> None:
     """Add a new state, or its deletion, to the release of an execution that has just completed.
 
+    ``execution`` must be an editable copy.
+
     Raises:
         InvalidInput: the execution has no lock.
     """
@@ -191,6 +193,7 @@ def write_state(work: Work, execution: Execution, data: bytes | None, encoding: 
         )
     release = work.read(LockRelease, execution.ticket)
     assert release is not None
+    execution.lock = replace(execution.lock, has_set_state=True)
     revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]
     if revision != execution.lock.revision:
         work.edit(release).revision = revision
