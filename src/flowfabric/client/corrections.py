@@ -11,6 +11,7 @@ from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import BoundCall, input_name_of
+from flowfabric.handlers.key_functions import KeyFunction, submitted_lock
 
 if TYPE_CHECKING:
     from flowfabric.contracts.runs import RunView
@@ -72,6 +73,21 @@ def plain_input(value: Any, form: InputForm, handler: Handler[..., Any] | None) 
             field="input",
         )
     return NewInput(input_payload=own[0], payload_encoding=own[1], input_name=form.input_name)
+
+
+def lock_fields(lock: object, handler: Handler[..., Any] | None, value: Any, new: NewInput) -> dict[str, Any]:
+    """Return the fields of a replay or a fork that decide the lock of a new input, as for a submission."""
+    encoded = new["input_payload"], new["payload_encoding"]
+    has_function = handler is not None and isinstance(handler.lock, KeyFunction)
+    fields: dict[str, Any] = {"lock": lock}
+    if lock not in (None, ""):
+        name = submitted_lock(lock, None if handler is None else handler.parameters, value, *encoded)
+        fields = {"lock": name or "", "has_computed_lock": callable(lock) or has_function}
+    if handler is not None and not fields["lock"]:
+        # The run may keep its submitter's lock. If not, a worker calls the function again and reports errors.
+        with suppress(Exception):
+            fields["handler_lock"] = handler.lock_of(*encoded)
+    return fields
 
 
 def _names_arguments(value: Any, handler: Handler[..., Any]) -> bool:

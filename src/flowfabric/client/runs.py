@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVa
 import msgspec
 
 from flowfabric import errors
-from flowfabric.client.corrections import InputForm, bound_input, plain_input
+from flowfabric.client.corrections import InputForm, bound_input, lock_fields, plain_input
 from flowfabric.client.history import Logs, Step, read_logs, read_steps
 from flowfabric.client.links import make_link
 from flowfabric.client.run_calls import (
@@ -44,7 +44,6 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.handlers import BoundCall
-from flowfabric.handlers.key_functions import submitted_lock
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import amounts, refusal, require
@@ -375,11 +374,7 @@ class Run(Generic[T]):
             form = await self._input_form()
             handler = (self._handlers or {}).get(form.kind)
             new = plain_input(value, form, handler)
-        if lock in (None, ""):
-            return {**new, "lock": lock}
-        parameters = None if handler is None else handler.parameters
-        name = submitted_lock(lock, parameters, value, new["input_payload"], new["payload_encoding"])
-        return {**new, "lock": name or ""}
+        return {**new, **lock_fields(lock, handler, value, new)}
 
     async def _input_form(self) -> InputForm:
         read = ReadRunArgs(execution_id=await self._id(), with_input=True)

@@ -463,6 +463,10 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     """The quota key for the new input. By default the handler computes it, or the old key stays."""
     trust_journal: bool = False
     """Whether to keep the journal although a compensation, the lock or the lock's state has changed."""
+    has_computed_lock: bool = False
+    """Whether ``lock`` was derived from the new input, so that a further input needs a new lock."""
+    handler_lock: Name | None = None
+    """The handler's lock for the new input, if the caller can compute it. Otherwise a worker does."""
 
     def validate(self) -> None:
         """Reject a lock or a quota key without an input."""

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from flowfabric import Fatal, Task, errors
+from flowfabric import Fatal, Run, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts import ReplayExecutionArgs
 from flowfabric.core.records import Execution
@@ -49,6 +49,10 @@ async def correct(run, door, **options):
         return await run.fork("send", **options)
     await run.replay(keep_journal=door == "keep", **options)
     return run
+
+
+def without_handlers(ff, run):
+    return Run(lambda: ff.engine, run.execution_id, ff.namespace)
 
 
 every_door = pytest.mark.parametrize("door", ["fresh", "keep", "fork"])
@@ -131,7 +135,8 @@ async def test_a_bulk_replay_under_one_lock(ff, simulating, reads_early, trusts,
 
 @pytest.mark.parametrize("door", ["keep", "fork"])
 @pytest.mark.parametrize("trusts", [False, True])
-async def test_results_from_one_state_do_not_go_to_a_named_lock(ff, sim, door, trusts):
+@pytest.mark.parametrize("lock", ["account/b", None])
+async def test_results_from_one_state_do_not_go_to_a_lock_that_the_caller_knows(ff, sim, door, trusts, lock):
     outage = []
     deposit = depositing(ff, outage, reads_early=True, lock=by_account)
     run = await failed(ff.submit(deposit.bind("a", 5)), outage)
@@ -140,7 +145,7 @@ async def test_results_from_one_state_do_not_go_to_a_named_lock(ff, sim, door, t
         if trusts
         else pytest.raises(errors.ReplayNotAllowed, match=r"'account/a'.*trust_journal")
     ):
-        run = await correct(run, door, input=deposit.bind("b", 5), lock="account/b", trust_journal=trusts)
+        run = await correct(run, door, input=deposit.bind("b", 5), lock=lock, trust_journal=trusts)
     await run.wait()
     assert await ff.state("account/b") == (5 if trusts else None)
 
@@ -151,7 +156,7 @@ async def test_nor_do_they_go_to_a_lock_that_the_worker_computes(ff, sim, door, 
     outage = []
     deposit = depositing(ff, outage, reads_early=True, lock=by_account)
     run = await failed(ff.submit(deposit.bind("a", 5)), outage)
-    run = await correct(run, door, input=deposit.bind("b", 5))
+    run = await correct(without_handlers(ff, run), door, input={"account": "b", "cents": 5})
     await sim.settle()
     reason = await why(sim, run)
     assert all(text in reason for text in ("'account/a'", "'account/b'", "trust_journal"))
@@ -237,8 +242,9 @@ async def test_a_journal_of_an_earlier_format_moves_between_locks_without_a_stat
             await (await ff.submit(deposit.bind(with_state, 1))).result()
         run = await failed(ff.submit(deposit.bind("a", 5)), outage)
         is_refused = with_state and lock
+        run = without_handlers(ff, run)
         with pytest.raises(errors.ReplayNotAllowed) if is_refused else nullcontext():
-            run = await correct(run, door, input=deposit.bind("b", 5), lock=lock)
+            run = await correct(run, door, input={"account": "b", "cents": 5}, lock=lock)
         await sim.settle()
         if not with_state:
             assert await run.state() == "completed"
@@ -264,3 +270,30 @@ async def test_a_kept_journal_does_not_apply_a_change_of_the_state_twice(ff, sim
     await run.replay(trust_journal=True)
     await run.result()
     assert await ff.state("account/a") == 10
+
+
+@every_door
+async def test_a_correction_queues_for_its_lock_before_a_worker_sees_it(ff, sim, door):
+    outage = []
+    deposit = depositing(ff, outage, lock=by_account, overlap="skip")
+    run = await failed(ff.submit(deposit.bind("a", 5)), outage)
+    await ff.pause_lane("default")
+    run = await correct(run, door, input=deposit.bind("b", 5))
+    again = await ff.submit(deposit.bind("b", 5))
+    assert (again.duplicate, again.execution_id) == (True, run.execution_id)
+
+
+@every_door
+@pytest.mark.parametrize("function", [by_account, lambda account, cents: None])
+async def test_a_lock_that_a_correction_has_computed_is_not_kept_for_the_next_input(ff, sim, door, function):
+    @ff.handler
+    async def deposit(task: Task, account: str, cents: int) -> None:
+        await task.step("send", int)
+        raise Fatal("the bank is down")
+
+    run = await ff.submit(deposit.bind("a", 5), lock="account/a")
+    await run.wait()
+    run = await correct(run, door, input=deposit.bind("b", 5), lock=function)
+    await run.wait()
+    with pytest.raises(errors.ReplayNotAllowed, match="lock="):
+        await correct(run, door, input=deposit.bind("c", 5))

@@ -3,9 +3,9 @@
 A correction has three steps. ``corrected_submission`` rebuilds the submission, ``refuse_journal`` checks that
 a kept journal can go on with it, and ``apply_submission`` stores it. Only the last one changes anything.
 
-The engine cannot run a handler's ``lock`` and ``quota_key`` functions. So it marks their results as out of
-date, and the worker that claims the execution computes them before it calls the handler. That worker also
-compares the compensations; see ``task.calls.rollback``.
+The engine cannot run a handler's ``lock`` and ``quota_key`` functions. Unless the caller sends their results,
+it marks them as out of date, and the worker that claims the execution computes them before it calls the
+handler. That worker also compares the compensations; see ``task.calls.rollback``.
 """
 
 from __future__ import annotations
@@ -95,7 +95,8 @@ def corrected_submission(
         submission = replace(submission, quota_key=args.quota_key or None)
 
     if args.lock:
-        return replace(submission, lock=args.lock, is_handler_lock=False)
+        is_computed = args.has_computed_lock or execution.has_computed_lock
+        return replace(submission, lock=args.lock, is_handler_lock=False, has_computed_lock=is_computed)
     is_own_lock = submission.lock is not None and not submission.is_handler_lock
     replaces_function = is_own_lock and any(declaration.computes_lock for declaration in declarations)
     if args.lock is None and (execution.has_computed_lock or replaces_function):
@@ -109,8 +110,10 @@ def corrected_submission(
         )
     if args.lock is None and is_own_lock:
         return submission
-    fixed = declarations[0].lock if declarations else None
-    return replace(submission, lock=fixed, is_handler_lock=fixed is not None, has_computed_lock=False)
+    lock = args.handler_lock or (declarations[0].lock if declarations else None)
+    return replace(
+        submission, lock=lock, is_handler_lock=lock is not None, has_computed_lock=args.has_computed_lock
+    )
 
 
 def is_new_input(execution: Execution, submission: CreateExecutionArgs) -> bool:
