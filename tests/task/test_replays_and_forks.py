@@ -1,5 +1,6 @@
 """The submission options that a replay or a fork keeps."""
 
+import asyncio
 from datetime import timedelta
 
 import pytest
@@ -129,3 +130,65 @@ async def test_a_corrected_parent_replaces_the_delay_of_its_child(ff, sim):
     await run.replay(input=0, keep_journal=True)
     await sim.advance(60)
     assert await run.state() == "completed"
+
+
+@pytest.mark.parametrize("charged_after", [5, 100])
+@pytest.mark.parametrize("mailing", ["tries", "nested"])
+async def test_a_fork_keeps_what_another_branch_did_while_the_step_ran(ff, sim, mailing, charged_after):
+    outage, done = [True], []
+
+    def send():
+        if outage:
+            raise OSError("the server is down")
+        done.append("mail")
+
+    @ff.handler
+    async def order(task: Task) -> None:
+        async def charge():
+            await task.sleep(charged_after)
+            await task.step("charge", done.append, "charge")
+
+        async def mail():
+            await task.step("draft", done.append, "draft")
+            await task.sleep(200)
+            send()
+
+        retrying = task.with_options(retries=2, backoff=60)
+        await task.gather(
+            charge(), retrying.step("mail", send) if mailing == "tries" else task.step("mail", mail)
+        )
+
+    run = await ff.submit(order)
+    await run.wait()
+    assert "charge" in done
+    outage.clear()
+    done.clear()
+    await (await run.fork("mail")).result()
+    assert done == (["mail"] if mailing == "tries" else ["draft", "mail"])
+
+
+@pytest.mark.parametrize("ending", ["caught", "raised again", "timeout", "race"])
+async def test_a_fork_keeps_nothing_that_followed_the_failed_tries_of_its_step(ff, sim, ending):
+    outage, done = [True], []
+
+    def send():
+        if outage:
+            raise OSError("the server is down")
+
+    @ff.handler
+    async def order(task: Task) -> None:
+        mail = task.with_options(retries=2, backoff=60).step("mail", send)
+        try:
+            async with asyncio.timeout(10 if ending == "timeout" else None):
+                await (task.race(mail, task.sleep(10)) if ending == "race" else mail)
+        except OSError:
+            if ending == "raised again":
+                raise
+        finally:
+            await task.step("report", done.append, "report")
+
+    run = await ff.submit(order)
+    await run.wait()
+    outage.clear()
+    await (await run.fork("mail")).result()
+    assert done == ["report", "report"]

@@ -330,7 +330,7 @@ class Run(Generic[T]):
 
         Args:
             step: the name of the first step to run again. The copy reuses the journal entries recorded before
-                that step's first use.
+                the end of that step's first use.
             input: the copy's input, or a bound call of its handler. Defaults to this execution's input.
             lock: the lock for the new input, as for a submission. It is needed if the submitter computed the
                 old one; an empty name leaves the choice to the handler.

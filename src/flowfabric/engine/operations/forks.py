@@ -39,7 +39,7 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
         ReplayNotAllowed: a rollback has undone work that precedes the step.
     """
     original = await require_execution(engine, args.execution_id, envelope.namespace)
-    entries = _entries_before(args.step, await _journal_in_order(engine, original), failure_step_of(original))
+    entries = _entries_before(args.step, await _journal_in_order(engine, original), original)
     refuse_undone(original, entries, args.step)
     # Waitpoints belong to the original execution. Copy the journal entry of a waitpoint only if the signal
     # that it received is copied too. Otherwise the fork creates a new waitpoint.
@@ -84,26 +84,33 @@ async def _journal_in_order(engine: Context, execution: Execution) -> list[Journ
     return [entry for _, entry in entries]
 
 
-def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -> list[JournalRecord]:
-    """Return the journal entries that precede the first entry belonging to ``step``.
+def _entries_before(step: str, entries: list[JournalRecord], original: Execution) -> list[JournalRecord]:
+    """Return the journal entries of other calls that precede the outcome of the first use of ``step``.
 
-    That first entry is the step's result, a failed try of the step, or a call nested in the step. A step
-    inside a branch or inside another step can be given by its own name, without its full path.
+    The handler sees neither a step's failed tries nor its nested calls, so the entries that other branches
+    record meanwhile cannot depend on the step. A step inside a branch or inside another step can be given by
+    its own name, without its full path.
     """
+    failed_step = failure_step_of(original)
     called = [_calls_in(entry) for entry in entries]
-    for position, calls in enumerate(called):
-        if any(_is_in(step, name) for name, _ in calls):
-            later = {
-                journal_key
-                for entry, calls in zip(entries[position:], called[position:], strict=True)
-                if roles.role_of(entry) is Role.ORDER
-                for journal_key in calls
-            }
-            return [
-                earlier
-                for earlier in entries[:position]
-                if not _was_running(earlier, entries[position], later)
-            ]
+    own = [position for position, calls in enumerate(called) if any(_is_in(step, name) for name, _ in calls)]
+    if own:
+        # A rollback may have undone what the other branches did meanwhile.
+        is_undone = original.rollback is not None or original.is_undone_elsewhere
+        interim = set() if is_undone else _interim_positions(step, entries, called, failed_step)
+        end = next((position for position in own if position not in interim), len(entries))
+        later = {
+            journal_key
+            for entry, calls in zip(entries[end:], called[end:], strict=True)
+            if roles.role_of(entry) is Role.ORDER
+            for journal_key in calls
+        }
+        last = entries[min(end, len(entries) - 1)]
+        return [
+            entry
+            for position, entry in enumerate(entries[:end])
+            if position not in interim and not _was_running(entry, last, later)
+        ]
     if failed_step == step or _is_in(step, failed_step):
         return entries
     used = [name for calls in called for name, _ in calls if name] + ([failed_step] if failed_step else [])
@@ -114,17 +121,46 @@ def _entries_before(step: str, entries: list[JournalRecord], failed_step: str) -
     )
 
 
-def _is_in(step: str, name: str) -> bool:
-    """Return whether a journal name is that of ``step``, or of a call inside it.
+def _interim_positions(
+    step: str, entries: list[JournalRecord], called: list[list[roles.JournalKey]], failed_step: str
+) -> set[int]:
+    """Return the positions of the tries and the nested calls of ``step``.
 
-    ``step`` is a name as the handler gave it, with any number of the segments of its path before it.
+    Groups and tasks have nested calls too, but no outcome in the journal, so they do not count. Nor do
+    entries without a stored role, whose journals may lack the outcome of a step that failed.
     """
-    path = roles.split(name)[0]
-    calls = [name, *(outer for (outer, _), _ in roles.enclosing_calls(path))]
-    for parts in map(roles.parts_of, calls):
-        if any(roles.unescape(" > ".join(parts[start:])) == step for start in range(len(parts))):
-            return True
-    return False
+    steps = {
+        journal_key
+        for entry, calls in zip(entries, called, strict=True)
+        if entry.role in (Role.STEP, Role.TRY, Role.FAILURE)
+        for journal_key in calls
+    }
+    positions = set()
+    for position, (entry, calls) in enumerate(zip(entries, called, strict=True)):
+        if entry.role in ("", Role.ORDER):
+            continue
+        running = [
+            outer
+            for name, _ in calls
+            for outer, is_group in roles.enclosing_calls(roles.split(name)[0])
+            if not is_group and (outer in steps or outer[0] == failed_step)
+        ]
+        running += calls if entry.role in (Role.TRY, Role.PROCESS) else ()
+        if any(_is_named(step, name) for name, _ in running):
+            positions.add(position)
+    return positions
+
+
+def _is_in(step: str, name: str) -> bool:
+    """Return whether a journal name is that of ``step``, or of a call inside it."""
+    outers = (outer for (outer, _), _ in roles.enclosing_calls(roles.split(name)[0]))
+    return any(_is_named(step, call) for call in (name, *outers))
+
+
+def _is_named(step: str, name: str) -> bool:
+    """Return whether ``step`` is a call's own name, with any number of the segments of its path before it."""
+    parts = roles.parts_of(name)
+    return any(roles.unescape(" > ".join(parts[start:])) == step for start in range(len(parts)))
 
 
 def _calls_in(entry: JournalRecord) -> list[roles.JournalKey]:
@@ -152,13 +188,11 @@ def _with_owners(journal_key: roles.JournalKey) -> list[roles.JournalKey]:
     return [journal_key, *(_with_owners(owner) if owner else ())]
 
 
-def _was_running(
-    entry: JournalRecord, first_of_step: JournalRecord, later_calls: set[roles.JournalKey]
-) -> bool:
+def _was_running(entry: JournalRecord, fork_point: JournalRecord, later_calls: set[roles.JournalKey]) -> bool:
     """Return whether a journal entry is a sleep or timeout that was still running at the fork point.
 
     Such an entry is not copied, so the fork starts that timer again.
     """
     if entry.wake_at is None or entry.failed_try or entry.process:
         return False
-    return entry.wake_at > first_of_step.recorded_at or (entry.name, entry.ordinal) in later_calls
+    return entry.wake_at > fork_point.recorded_at or (entry.name, entry.ordinal) in later_calls
