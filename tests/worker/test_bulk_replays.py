@@ -1,13 +1,15 @@
-"""A bulk replay runs attached children through their parent."""
+"""A bulk replay runs the oldest runs first, and attached children through their parent."""
 
+import uuid
 from datetime import timedelta
 
 import pytest
 
 from flowfabric import Fatal, RunFailed, Task
 from flowfabric.client.bulk import Runs
-from flowfabric.contracts.bulk import BulkAct, PreviewBulkArgs
+from flowfabric.contracts.bulk import BulkAct, PreviewBulkArgs, StartBulkArgs
 from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.states import PublicState
 
 HOUR = timedelta(hours=1)
 
@@ -65,3 +67,42 @@ async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named(ff, sim, shop,
     assert await of_one.replay() == 1
     await sim.advance(48 * HOUR)
     assert await failed.replay() == 0  # The failed child keeps its completed parent.
+
+
+@pytest.mark.parametrize("batch", [2, 256])
+@pytest.mark.parametrize("pause", [0, 1])
+@pytest.mark.parametrize(
+    "criteria",
+    [{"state": "failed"}, {"kind": "set_price"}, {"tags": {"shop": "a"}}, {"state": "failed", "since": HOUR}],
+    ids="-".join,
+)
+async def test_a_bulk_replay_keeps_the_order_of_a_lock(ff, sim, monkeypatch, *, criteria, pause, batch):
+    monkeypatch.setattr("flowfabric.engine.operations.bulk.ROUND", batch)
+    outage, prices = [True], []
+
+    @ff.handler(lock="lamp")
+    async def set_price(price: int) -> None:
+        if outage:
+            raise Fatal("the shop is down")
+        prices.append(price)
+
+    for price in range(5):
+        await (await ff.submit(set_price, price, tags={"shop": "a"})).wait()
+        await sim.advance(pause)
+    outage.clear()
+    assert await ff.runs(**criteria).replay() == 5
+    await sim.advance(5)
+    assert prices == [0, 1, 2, 3, 4]
+
+
+async def test_a_bulk_replay_passes_over_its_own_replay_that_has_failed_at_once(ff, sim, shop):
+    runs = await ff.submit_many("charge", ["a", "b", "c"])
+    await sim.advance(HOUR)
+    failed = ExecutionFilter(state=PublicState.FAILED)
+    await ff.engine.execute(
+        StartBulkArgs(
+            bulk_id=str(uuid.uuid4()), namespace=ff.namespace, act=BulkAct.REPLAY, filter=failed, at_once=1
+        )
+    )
+    await sim.advance(60)
+    assert [(await run.view()).generation for run in runs] == [1, 1, 1]

@@ -527,6 +527,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     ran_ms: int = 0
     """The time spent under leases that have ended, since the execution was created or last replayed."""
+    replayed_by_bulk: str = ""
+    """The id of the bulk action that made the latest replay, so that this action does not match it again."""
     delayed_until: int | None = None
     """The start time for which the execution was still waiting when it ended. A replay waits for it too."""
 

@@ -55,6 +55,8 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     refused: int = 0
     refusals: tuple[BulkRefusal, ...] = ()
     children_left_out: int = 0
+    is_oldest_first: bool = False
+    """Whether the cursor moves from the oldest execution to the newest. Earlier releases moved it back."""
 
 
 class Bulk(Record):

@@ -184,7 +184,17 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         return progress
     criteria = request.filter.at(bulk.started_at)
     search = await Search.begin(engine, bulk.namespace)
-    matches, cursor, _ = await search.page(_candidates(request.act, criteria), progress.cursor, room)
+    # Runs that share a lock must be replayed in their order, or the oldest input would have the last word.
+    is_oldest_first = request.act is BulkAct.REPLAY and (progress.cursor is None or progress.is_oldest_first)
+    matches, cursor, _ = await search.page(
+        _candidates(request.act, criteria),
+        progress.cursor,
+        room,
+        oldest_until=bulk.started_at if is_oldest_first else None,
+    )
+    if is_oldest_first:
+        matches = [match for match in matches if match.replayed_by_bulk != request.bulk_id]
+        matches.sort(key=lambda match: match.created_at)
     selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
     batch = {
@@ -199,6 +209,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         progress,
         batch=batch,
         cursor=cursor,
+        is_oldest_first=is_oldest_first,
         passes=passes,
         in_flight=in_flight,
         children_left_out=progress.children_left_out + children,

@@ -180,9 +180,15 @@ class Search:
         limit: int,
         *,
         newest_first: bool = False,
+        oldest_until: int | None = None,
     ) -> SearchPage:
-        """Return the matching executions after a cursor. The filter's times must be in milliseconds."""
-        plan, read, keep = await self._prepare(criteria, cursor, limit, newest_first=newest_first)
+        """Return the matching executions after a cursor. The filter's times must be in milliseconds.
+
+        With ``oldest_until``, an index that is sorted by time is read from its oldest row up to that time.
+        """
+        plan, read, keep = await self._prepare(
+            criteria, cursor, limit, newest_first=newest_first, oldest_until=oldest_until
+        )
         is_sparse = False
 
         async def keep_whole(rows: list[Row]) -> list[tuple[Row, Execution]]:
@@ -211,13 +217,23 @@ class Search:
         return Scan(rows[:rows_max], keep, next_cursor)
 
     async def _prepare(
-        self, criteria: ExecutionFilter, cursor: str | None, limit: int, *, newest_first: bool
+        self,
+        criteria: ExecutionFilter,
+        cursor: str | None,
+        limit: int,
+        *,
+        newest_first: bool,
+        oldest_until: int | None = None,
     ) -> tuple[Plan, Read, Keep]:
         """Return a filter's plan, a function that reads its rows, and one that loads their matches."""
         plan = await self.plan(criteria, cursor)
         read = self.reader(plan, newest_first=newest_first)
+        if oldest_until is not None and not plan.is_queue:
+            read = self._oldest_first(plan, oldest_until)
         if criteria.idempotency_key is not None:
-            read = await self._with_bound_execution(read, criteria.idempotency_key)
+            read = await self._with_bound_execution(
+                read, criteria.idempotency_key, descending=oldest_until is None
+            )
             criteria = replace(criteria, idempotency_key=None)
         elif criteria.flow_id is not None:
             read = self._flow_members(criteria.flow_id)
@@ -423,6 +439,11 @@ class Search:
         descending = newest_first or not plan.is_queue
         return lists.merged(self.engine, plan.scopes, descending=descending, upto=plan.since)
 
+    def _oldest_first(self, plan: Plan, until: int) -> Read:
+        read = lists.merged(self.engine, plan.scopes, upto=until)
+        start = None if plan.since is None else (plan.since, "")
+        return lambda after, limit: read(after or start, limit)
+
     async def count_rows(self, plan: Plan, limit: int) -> int:
         """Count a plan's rows, up to a limit."""
         store, count = self.engine.store, 0
@@ -450,7 +471,7 @@ class Search:
 
         return read
 
-    async def _with_bound_execution(self, read: Read, idempotency_key: str) -> Read:
+    async def _with_bound_execution(self, read: Read, idempotency_key: str, *, descending: bool) -> Read:
         """Return a function that also reads the execution to which an idempotency key is bound now.
 
         That execution may lack the key: an overlap policy can bind several keys to one execution.
@@ -461,8 +482,10 @@ class Search:
         bound_rows = [(execution.created_at, execution.execution_id) for execution in executions]
 
         async def read_all(after: Row | None, limit: int) -> list[Row]:
-            rows = {*await read(after, limit), *(row for row in bound_rows if after is None or row < after)}
-            return sorted(rows, reverse=True)[:limit]
+            left = (
+                row for row in bound_rows if after is None or (row < after if descending else row > after)
+            )
+            return sorted({*await read(after, limit), *left}, reverse=descending)[:limit]
 
         return read_all
 

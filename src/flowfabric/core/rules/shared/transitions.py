@@ -585,6 +585,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     execution.outcome = TerminalOutcome.NONE
     execution.continuation = Continuation.REPLAY
     execution.replay_count += 1
+    execution.replayed_by_bulk = work.envelope.bulk_id or ""
     execution.retry_count = execution.reclaim_count = 0
     reset_lost_leases(execution)
     execution.retry_reason = f"replayed by {work.envelope.actor}" if work.envelope.actor else "replayed"
