@@ -49,7 +49,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
 
 @pytest.mark.parametrize("again", ["replay", "replay with the journal", "fork"])
 @pytest.mark.parametrize("first_end", ["expired", "rolled back", "cancelled early"])
-@pytest.mark.parametrize("given", ["duration", "instant"])
+@pytest.mark.parametrize("given", ["duration", "submitted duration", "instant"])
 @exact_instants
 async def test_a_replay_and_a_fork_count_the_deadline_again(ff, sim, given, first_end, again):
     @ff.handler(deadline=4 * HOUR if given == "duration" else None)
@@ -59,7 +59,8 @@ async def test_a_replay_and_a_fork_count_the_deadline_again(ff, sim, given, firs
             await task.on_rollback("undo", int)
         await task.wait_for_signal("never")
 
-    run = await ff.submit(handler, deadline=sim.now + 4 * HOUR if given == "instant" else None)
+    deadlines = {"instant": sim.now + 4 * HOUR, "submitted duration": 4 * HOUR}
+    run = await ff.submit(handler, deadline=deadlines.get(given))
     await sim.advance(HOUR if first_end == "cancelled early" else 10 * HOUR)
     if first_end == "cancelled early":
         await run.cancel()

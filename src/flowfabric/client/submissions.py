@@ -188,7 +188,7 @@ class Submissions:
             TypeError: an option is unknown, or ``handler`` is neither a handler nor a kind name.
             Unencodable: an input cannot be serialised.
         """
-        policy = delay_until = deadline = None
+        policy = delay_until = deadline = deadline_ms = None
         if options:
             require_options(options)
             if isinstance(hook := options.get("on_failure"), str) and hook in self._handlers:
@@ -198,6 +198,7 @@ class Submissions:
             times = _time_of(options.get("delay"), "delay"), _time_of(options.get("deadline"), "deadline")
             now = await clock.now() if any(is_span for _, is_span in times) else 0
             delay_until, deadline = (at if at is None else at + now * is_span for at, is_span in times)
+            deadline_ms = times[1][0] if times[1][1] else None
         registered = self._known(handler)
         kind = handler if isinstance(handler, str) else handler.kind
         inherited = (
@@ -243,6 +244,7 @@ class Submissions:
                 quota_key=quota_key or None,
                 delay_until=delay_until,
                 execution_deadline_at=deadline,
+                deadline_ms=deadline_ms,
                 declared_parts=declared_parts,
             )
             # A flow's members have ids instead of keys.

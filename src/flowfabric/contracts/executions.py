@@ -16,6 +16,7 @@ from flowfabric.contracts.ids import (
     AttemptId,
     AttemptIndex,
     CancelSource,
+    DurationMs,
     ExecutionId,
     IdempotencyKey,
     JsonText,
@@ -143,6 +144,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """
     call_digests: Annotated[tuple[Annotated[bytes, Meta(max_length=256)], ...], Meta(max_length=2)] = ()
     """The digests of the arguments, if the engine cannot compute them: the input is coded, or has a set."""
+    deadline_ms: DurationMs | None = None
+    """The duration from which ``execution_deadline_at`` was computed, if any. A replay or a fork gets it."""
 
     @property
     def overlaps(self) -> bool:

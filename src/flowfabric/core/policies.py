@@ -125,9 +125,11 @@ def resolve_names(policy: ExecutionPolicy | None, namespace: str) -> ExecutionPo
 def renewed_deadline(execution: Execution, now: int) -> int | None:
     """Return the deadline for a replay or fork that starts now.
 
-    The new deadline allows as much time as the original execution had. An absolute deadline that is still in
-    the future is returned unchanged.
+    The new deadline allows as much time as the original execution had. A deadline that was given as an
+    instant is returned unchanged while it is in the future.
     """
+    if execution.submitted_deadline_ms is not None:
+        return min(now + execution.submitted_deadline_ms, SAFE_INTEGER_MAX)
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     allowed_ms = None if timeouts is None else timeouts.execution_deadline_ms
     instant = execution.submitted_deadline_at

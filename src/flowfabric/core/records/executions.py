@@ -382,6 +382,8 @@ class Execution(Record, rename=SHORT_NAMES):
     deadline_at: int | None = None
     submitted_deadline_at: int | None = None
     """The absolute deadline given at submission. Replays and forks derive their deadlines from it."""
+    submitted_deadline_ms: int | None = None
+    """The duration as which that deadline was given. None for an instant, and before store format 4."""
     started_at: int | None = None
     completed_at: int | None = None
     suspension_id: str | None = None

@@ -225,6 +225,7 @@ def apply_options(work: Work, execution: Execution, submission: CreateExecutionA
     execution.required_capabilities, execution.requirement = new.required_capabilities, new.requirement
     execution.set_version(version)
     execution.deadline_at, execution.submitted_deadline_at = new.deadline_at, new.submitted_deadline_at
+    execution.submitted_deadline_ms = new.submitted_deadline_ms
     execution.has_stale_quota_key = submission.quota_key is None and execution.quota_id is not None
     if had_limits or execution.limits:
         # The cost record needs the handler's limits now, because a claim adds them only to the policy.

@@ -169,6 +169,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork.deadline_at = renewed_deadline(original, work.now)
     if original.submitted_deadline_at is not None:
         fork.submitted_deadline_at = fork.deadline_at
+        fork.submitted_deadline_ms = original.submitted_deadline_ms
     add_blocker(fork, COPYING)
     fork.overlap = inherited_overlap(original)
     fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id

@@ -227,6 +227,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         idempotency_key=args.idempotency_key or "",
         deadline_at=deadline_of(now, args),
         submitted_deadline_at=args.execution_deadline_at,
+        submitted_deadline_ms=args.deadline_ms,
         keyed_until=_keyed_until(now, args),
         quota_key=args.quota_key or "",
     )
