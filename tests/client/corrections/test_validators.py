@@ -73,3 +73,10 @@ async def test_a_validator_cannot_reject_a_correction_that_it_has_accepted(sim, 
     await run.signal("go")
     await run.result()
     assert paid == ["second"]
+
+
+async def test_a_fork_with_an_invalid_input_is_held_back(sim, run):
+    fork = await run.fork("check", input={"account": "closed"})
+    await sim.settle()
+    explanation = await sim.engine.execute(ExplainExecutionArgs(execution_id=fork.execution_id))
+    assert INPUT_MISFIT in explanation.sentence

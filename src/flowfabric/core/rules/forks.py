@@ -155,6 +155,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork = work.edit(work.execution(args.fork_id))
     is_corrected = is_new_input(original, submission)
     fork.input_revision = next_revision(original) if is_corrected else original.input_revision
+    fork.has_unchecked_input = is_corrected or original.has_unchecked_input
     fork.trusts_journal = request.trust_journal
     fork.trusted_revision = fork.input_revision if request.trust_journal else original.trusted_revision
     is_stale = request.quota_key is None and (is_corrected or original.has_stale_quota_key)
