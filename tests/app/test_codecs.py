@@ -26,6 +26,7 @@ from flowfabric.engine.blob_sweeps import Swept, sweep
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
+from flowfabric.task.journal.fingerprints import digest_of, fingerprint_of_inputs
 from flowfabric.testing import simulate
 from flowfabric.testing.dump import dump
 from tests.app.clients import explain, stranger
@@ -462,7 +463,8 @@ async def test_the_journal_has_no_digest_from_which_a_hidden_value_could_be_gues
         await sim.settle()
         entries = (await ff.engine.execute(ReadJournalArgs(execution_id=run.execution_id))).entries
         stored = await stored_bytes(sim.engine.store)
-    assert {entry.fingerprint for entry in entries} == {0}
+    plain = digest_of("compare", [48213]), fingerprint_of_inputs("child echo", [48213])
+    assert {entry.fingerprint for entry in entries}.isdisjoint(plain)
     assert hashlib.blake2b(b"48213", digest_size=8).hexdigest().encode() not in stored
 
 

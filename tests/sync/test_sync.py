@@ -169,10 +169,10 @@ class TestTheLoop:
 
     def test_a_store_that_cannot_be_opened_leaves_no_thread(self, tmp_path: Path) -> None:
         app = FlowFabric(f"sqlite:///{tmp_path}/missing/folder/work.db?mode=rw")
-        before = threading.active_count()
+        before = set(threading.enumerate())
         with pytest.raises(errors.FlowFabricError):
             app.start()
-        assert threading.active_count() == before
+        assert set(threading.enumerate()) <= before
 
     def test_the_thread_of_the_loop_does_not_wait_for_itself(self) -> None:
         app = FlowFabric(store=MemoryStore())

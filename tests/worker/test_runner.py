@@ -97,7 +97,7 @@ def test_a_failure_is_described_with_its_causes() -> None:
 def test_a_chain_of_causes_that_bites_its_tail_is_described() -> None:
     first, second = ValueError("first"), ValueError("second")
     first.__cause__, second.__cause__ = second, first
-    assert describe(first).count("first") == 5
+    assert describe(first) == "ValueError: first: ValueError: second"
 
 
 @pytest.mark.parametrize("error", [Fatal(), Undecodable(), JournalMismatch()], ids=lambda e: type(e).__name__)
