@@ -24,6 +24,7 @@ from flowfabric.contracts.flows import (
     ApplyDependencyToChildArgs,
     CancelFlowArgs,
     CreateFlowArgs,
+    FixParentResultsArgs,
     FlowCancellationPolicy,
     SetEdgeGroupPolicyArgs,
     SetFlowTagArgs,
@@ -257,6 +258,14 @@ async def a_flow_in_which_one_is_enough(caller):
     _, ids = await submitted(caller, 3, [(0, 2), (1, 2)], [(2, AnyOfEdges())])
     await completed(caller, await claimed(caller, ids[1]))
     await completed(caller, await claimed(caller, ids[2]))
+
+
+async def a_member_that_reads_its_inputs(caller):
+    _, ids = await submitted(caller, 2, [(0, 1)])
+    await completed(caller, await claimed(caller, ids[0]))
+    work = await claimed(caller, ids[1])
+    await caller.ask(FixParentResultsArgs(execution_id=ids[1], fence=work.fence))
+    await completed(caller, work)
 
 
 async def a_flow_whose_first_member_fails(caller):

@@ -246,7 +246,7 @@ class Codecs:
         """Return a command with its inputs or its signal encoded."""
         given: Any = command
         # The worker has keyed a compensation's fingerprint.
-        if self.hides and getattr(command, "fingerprint", 0) and not getattr(command, "compensation", None):
+        if self.hides and getattr(given, "fingerprint", None) and not getattr(given, "compensation", None):
             await self.load_fingerprint_key()
             given = replace(given, fingerprint=self.stored_fingerprint(given.fingerprint))
         if self.hides and type(command) is SuspendBranchesArgs:

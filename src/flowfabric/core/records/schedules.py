@@ -5,20 +5,16 @@ from __future__ import annotations
 import hashlib
 
 import msgspec
-from msgspec.structs import replace
 
-from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.ids import hyphenate
 from flowfabric.contracts.overrides import Override
 from flowfabric.contracts.partitions import (
     partition_index,
 )
-from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import ScheduledRun, ScheduleOmission, ScheduleTiming
-from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.records.base import Record
 from flowfabric.core.records.overrides import Settings
-from flowfabric.util.constants import DEFAULT_LANE
 
 
 class RunQueue(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -126,22 +122,6 @@ class ScheduleTemplate(Record):
     @property
     def identity(self) -> str:
         return schedule_identity(self.namespace, self.name)
-
-    @property
-    def given_submission(self) -> CreateExecutionArgs:
-        """The submission without its inherited parts, which are left to the handler's declaration."""
-        submission, parts = self.submission, set(self.submission.declared_parts)
-        if "lane_id" in self.inherited:
-            submission, parts = replace(submission, lane_id=DEFAULT_LANE), parts | {DeclaredPart.LANE}
-        if "priority" in self.inherited:
-            submission, parts = replace(submission, priority=0), parts | {DeclaredPart.PRIORITY}
-        unset = {name: None for name in SUBMISSION_TIME_FIELDS if name in self.inherited}
-        policy = replace(submission.policy or ExecutionPolicy(), **unset)
-        return replace(
-            submission,
-            policy=None if policy == ExecutionPolicy() else policy,
-            declared_parts=tuple(sorted(parts)),
-        )
 
 
 def schedule_identity(namespace: str, name: str) -> str:

@@ -104,7 +104,7 @@ def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
     return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at, failed_try=args.failed_try)
 
 
-def _record(  # noqa: C901 - a helper would cost every step a call
+def _record(
     work: Work,
     args: RecordStepArgs | RecordSleepArgs,
     kind: JournalKind,

@@ -36,7 +36,13 @@ from flowfabric.core.rules.schedules.manage import (
     new_schedule,
     schedule_subject,
 )
-from flowfabric.core.rules.schedules.ticks import queue_all_due_times, stop, template_of, tick
+from flowfabric.core.rules.schedules.ticks import (
+    given_submission,
+    queue_all_due_times,
+    stop,
+    template_of,
+    tick,
+)
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.operator_log import creation_denied
 
@@ -316,7 +322,7 @@ def _is_repeated(
 
 def _as_given(template: ScheduleTemplate) -> ScheduleTemplate:
     """Return a template without the values that its creator took from the handler."""
-    submission = replace(template.given_submission, declared_parts=())
+    submission = replace(given_submission(template), declared_parts=())
     if submission.is_handler_lock:
         submission = replace(submission, lock=None, is_handler_lock=False)
     return replace(template, submission=submission)

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.ids import hyphenate, partition_of
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX, TAGS_MAX
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import (
     SCHEDULE_TAG,
     SCHEDULED_AT_TAG,
@@ -29,6 +31,7 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.cron import local_time, scheduled_time, time_after, times_between
 from flowfabric.core.events import Event, Family
+from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
@@ -38,6 +41,7 @@ from flowfabric.core.rules.schedules.served import is_served, mark_served
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
+from flowfabric.util.constants import DEFAULT_LANE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -262,7 +266,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     submission = template.submission
     declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
     if declarations and template.inherited:
-        submission = template.given_submission
+        submission = given_submission(template)
         # A lock that the handler computes from the input cannot be taken from its declaration.
         if submission.is_handler_lock and not declarations[0].computes_lock:
             submission = replace(submission, lock=None, is_handler_lock=False)
@@ -335,6 +339,22 @@ def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
     if template is None:
         raise errors.StoreCorrupt(record=key_for(ScheduleTemplate, schedule.identity))
     return template
+
+
+def given_submission(template: ScheduleTemplate) -> CreateExecutionArgs:
+    """Return the submission without its inherited parts, which are left to the handler's declaration."""
+    submission, parts = template.submission, set(template.submission.declared_parts)
+    if "lane_id" in template.inherited:
+        submission, parts = replace(submission, lane_id=DEFAULT_LANE), parts | {DeclaredPart.LANE}
+    if "priority" in template.inherited:
+        submission, parts = replace(submission, priority=0), parts | {DeclaredPart.PRIORITY}
+    unset = {name: None for name in SUBMISSION_TIME_FIELDS if name in template.inherited}
+    policy = replace(submission.policy or ExecutionPolicy(), **unset)
+    return replace(
+        submission,
+        policy=None if policy == ExecutionPolicy() else policy,
+        declared_parts=tuple(sorted(parts)),
+    )
 
 
 def _count_due(schedule: Schedule, times: Sequence[int], instant: int) -> int:
