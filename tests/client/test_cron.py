@@ -129,3 +129,9 @@ def test_too_many_spans_forget_short_gaps_and_no_run():
     assert len(spans) == SPANS_MAX
     assert all(has_run(spans, at) for at in times)
     assert not has_run(spans, 20_000)
+
+
+def test_omitted_options_have_their_earlier_defaults():
+    options = {"overlap": "skip", "catch_up": "latest", "jitter": 0}
+    assert Cron("0 6 * * *").timing == Cron("0 6 * * *", tz="UTC", **options).timing
+    assert Every(60).timing == Every(60, **options).timing

@@ -491,6 +491,7 @@ SCENARIOS = [
     sleeping,
     a_flow_of_three_in_a_row,
     a_flow_in_which_one_is_enough,
+    a_member_that_reads_its_inputs,
     a_flow_whose_first_member_fails,
     a_flow_built_piece_by_piece,
     a_flow_that_is_cancelled,
