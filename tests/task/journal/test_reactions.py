@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import uuid
 from datetime import timedelta
 
 import pytest
@@ -174,9 +175,10 @@ async def test_a_sync_handler_tells_of_its_success(ff, sim, did):
     @ff.handler(retries=1)
     def order(task: SyncTask):
         [outcome] = task.map(charge, [1], return_exceptions=True)
-        task.step("tell", did.append, "failed" if outcome else "done")
         if outcome:
+            task.step("tell", did.append, "failed")
             raise outcome
+        task.step("tell", did.append, "done")
 
     await (await ff.submit(order)).result()
     assert did == ["failed", "done"]
@@ -246,3 +248,144 @@ async def test_the_marks_of_an_encrypted_run_are_encrypted():
         stored = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
     [mark] = [entry for entry in stored.entries if entry.role == Role.FAILED_CLEANUP]
     assert b"alert" not in mark.value
+
+
+@pytest.mark.parametrize("how", ["step", "child", "children", "submission"])
+async def test_the_same_line_with_other_arguments_is_held_back(ff, sim, did, how):
+    charge = failing(1)
+
+    @ff.handler
+    async def tell(text: str):
+        did.append(text)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        [outcome] = await task.gather(task.step("charge", charge), return_exceptions=True)
+        await TELL[how](ff, task, did, "failed" if outcome else "done")
+        if outcome:
+            raise outcome
+
+    run = await ff.submit(order)
+    await sim.advance(300)
+    assert (await run.state(), did) == ("waiting", ["failed"])
+
+
+@SHAPES
+async def test_a_function_behind_to_thread_is_told_apart(ff, sim, did, shape):
+    charge = failing(1)
+
+    def mark_failed(invoice):
+        did.append("failed")
+
+    def mark_paid(invoice, **flags):
+        did.extend(flags)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        async def react():
+            await task.step("status", asyncio.to_thread, mark_failed, 7)
+            await task.step("flag", mark_paid, 7, late=True)
+
+        await shape(task, charge, react)
+        await task.step("status", asyncio.to_thread, mark_paid, 7, paid=True)
+        await task.step("flag", mark_paid, 7, early=True)
+
+    await (await ff.submit(order)).result()
+    assert did == ["failed", "late", "paid", "early"]
+
+
+class Row:
+    def __init__(self, name):
+        self.name = name
+
+
+async def with_count(task, did, item, count):
+    await task.step("mail", lambda name, _: did.append(name), item, count)
+
+
+async def with_object(task, did, item, count):
+    await task.step("mail", lambda row: did.append(row.name), Row(item))
+
+
+async def with_key(task, did, item, count):
+    key = await task.step("key", uuid.uuid4)
+    await task.step("mail", lambda name, _: did.append(name), item, key)
+
+
+async def with_waitpoint(task, did, item, count):
+    waitpoint = await task.create_waitpoint("reply")
+    await task.step("mail", lambda name, _: did.append(name), item, waitpoint.token)
+
+
+@pytest.mark.parametrize("bad", ["a", "b", "ac", "bc"])
+@pytest.mark.parametrize("mail", [with_count, with_object, with_key, with_waitpoint])
+async def test_each_item_of_a_loop_keeps_its_own_later_calls(ff, sim, did, mail, bad):
+    checks = {item: failing(1 + bad.index(item)) for item in bad}
+
+    def check(item):
+        checks.get(item, int)()
+
+    @ff.handler(retries=2, version=1)
+    async def campaign(task: Task):
+        failures, count = [], 0
+        for item in "abcde":
+            try:
+                await task.step("check", check, item)
+            except ConnectionError as error:
+                failures.append(error)
+                continue
+            count += 1
+            await mail(task, did, item, count)
+        if failures:
+            raise ExceptionGroup("unsent", failures)
+
+    await (await ff.submit(campaign)).result(timeout=20)
+    assert sorted(did) == list("abcde")
+
+
+async def test_two_steps_may_fail_in_one_loop(ff, sim, did):
+    outages = {("check", "b"): failing(1), ("save", "d"): failing(1)}
+
+    def check(item):
+        outages.get(("check", item), int)()
+
+    def save(item):
+        outages.get(("save", item), int)()
+        did.append(item)
+
+    @ff.handler(retries=1, version=1)
+    async def load(task: Task):
+        failures = []
+        for item in "abcde":
+            try:
+                await task.step("check", check, item)
+                await task.step("save", save, item)
+            except ConnectionError as error:
+                failures.append(error)
+        if failures:
+            raise ExceptionGroup("unsaved", failures)
+
+    await (await ff.submit(load)).result(timeout=20)
+    assert did == list("acebd")
+
+
+async def test_each_item_of_a_loop_keeps_its_compensation(ff, sim, did):
+    outage = failing(1)
+
+    def check(item):
+        if item == "b":
+            outage()
+
+    @ff.handler(retries=1, version=1)
+    async def book(task: Task):
+        failures = []
+        for item in "abc":
+            try:
+                await task.step("check", check, item)
+                await task.on_rollback("release", did.append, item)
+            except ConnectionError as error:
+                failures.append(error)
+        raise ExceptionGroup("unbooked", failures or [RuntimeError()])
+
+    await (await ff.submit(book)).wait()
+    assert sorted(did) == list("abc")

@@ -109,7 +109,7 @@ class ApprovalWait:
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
         name, asked = plain_text(name), (terms.of, quorum, question, call and call.data)
-        self._first = runtime.journal.next_key(name, fingerprint=digest_of, arguments=asked)
+        self._first = runtime.journal.next_key(name, fingerprint=digest_of, arguments=asked, may_repeat=True)
         self._name, self._terms, self._call = name, terms, call
         self._schema = schema if call is None else call.answer_schema(schema)
         # The arguments are recorded as a choice, so that other arguments make another question.

@@ -121,7 +121,8 @@ async def map_items(
 
     items = in_order(items, "items")
     whole = functools.partial(function, items)
-    journal_key = journal.next_key("map", fingerprint=fingerprint_of_step, arguments=whole)
+    # A map with other items is a new one, whose steps still take the records of equal items.
+    journal_key = journal.next_key("map", fingerprint=fingerprint_of_step, arguments=whole, may_repeat=True)
     group = Group(runtime, [functools.partial(step, item) for item in items], journal_key, concurrency)
     async with journal.call(journal_key) as map_call:
         map_call.step = whole

@@ -72,7 +72,11 @@ async def _write_once(
         keys = map(plain_text, values) if role is Role.TAGS else values
         listed = ", ".join(map(repr, sorted(keys)))[: NAME_CHARS_MAX // 2]
         journal_key = journal.next_key(
-            f"{method} {listed}", alike="from threads", fingerprint=digest_of, arguments=values
+            f"{method} {listed}",
+            alike="from threads",
+            fingerprint=digest_of,
+            arguments=values,
+            may_repeat=True,
         )
     async with (
         journal.unjournalled(method)

@@ -137,7 +137,11 @@ class ReserveBlock:
         """Allocate the block's journal key, and load the states that earlier runs recorded for it."""
         journal = self._journal
         self._journal_key = journal.next_key(
-            NAME, alike=str(sorted(self._amounts.items())), fingerprint=digest_of, arguments=self._amounts
+            NAME,
+            alike=str(sorted(self._amounts.items())),
+            fingerprint=digest_of,
+            arguments=self._amounts,
+            may_repeat=True,
         )
         self._changes = journal.count(self._journal_key, Role.RESERVATION_STATE)
         changes = (attachment_key(self._journal_key, Role.RESERVATION_STATE, n) for n in range(self._changes))

@@ -35,6 +35,7 @@ from flowfabric.task.journal.bound_values import bound_digest
 from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import summary
+from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.leases.lease import Phase
 from flowfabric.util import arguments
 
@@ -67,7 +68,8 @@ async def on_rollback(
             "name", name, "on_rollback outside of steps: a recorded step does not run again"
         )
     journal = runtime.journal
-    compensations, journal_key = journal.compensations, journal.next_key(f"on_rollback {name}")
+    compensations = journal.compensations
+    journal_key = journal.next_key(f"on_rollback {name}", fingerprint=fingerprint_of_step, arguments=call)
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
     digest = bound_digest(call, runtime.sources) if is_digested else b""
     async with journal.call(journal_key, is_optional=True) as journal_call:

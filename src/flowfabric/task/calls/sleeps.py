@@ -19,7 +19,7 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
     # A sleep that is a branch of a race belongs to that race, whatever its duration is now.
     fingerprint = None if journal.branch().is_member else digest_of
     journal_key = journal.next_key(
-        name, alike=f"{duration_ms} ms", fingerprint=fingerprint, arguments=[duration_ms]
+        name, alike=f"{duration_ms} ms", fingerprint=fingerprint, arguments=[duration_ms], may_repeat=True
     )
     async with journal.call(journal_key) as call:
         entry = journal.find(journal_key, Role.SLEEP)

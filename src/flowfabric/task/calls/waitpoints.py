@@ -9,6 +9,7 @@ from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.core.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
+from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.signals import PublishedWaitpoint
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ async def create_waitpoint(
 ) -> PublishedWaitpoint:
     """Implement ``Task.create_waitpoint``."""
     journal = runtime.journal
-    journal_key = journal.next_key(f"waitpoint {plain_text(key)}")
+    journal_key = journal.next_key(f"waitpoint {plain_text(key)}", fingerprint=digest_of)
     async with journal.call(journal_key) as call:
         if (entry := journal.find(journal_key, Role.WAITPOINT)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)

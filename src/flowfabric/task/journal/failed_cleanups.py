@@ -1,205 +1,211 @@
-"""The records of the calls that a failed attempt made in reaction to its failure.
+"""Giving a retry the records of the calls that a failed attempt made after its failure.
 
-These are the calls made while the exception was passing, as in ``finally``, and those that followed a caught
-failure which the retry makes again, as after ``gather(return_exceptions=True)``. Such a call has used up a
-number of its name, which a retry that takes another path would give to another call. So the end of the
-attempt marks the record, and from then on:
+Such a call has used up a number of its name, which a retry that takes another path would give to another
+call. So the end of the attempt marks the record (see ``reactions``). From then on a retry need not reach it,
+and calls of that name skip its number unless they take it:
 
-- a call with the same name, function and fingerprint takes it, wherever that call comes;
-- so does a call with the same name and any arguments, if the retry has failed at the same point;
-- all other calls of that name skip its number;
-- a retry need not reach it.
+- A call with the same function and arguments takes it, wherever that call comes. So does a call with any
+  arguments, if the retry has failed at the same point.
+- A record from after a caught failure also has a place. If its arguments do not identify it, only a call at
+  that place takes it. A call there with other arguments may be the same call or another; unless that is
+  known, the execution is held back.
 
-Outside ``except`` and ``finally``, a call of the function that has failed is the next item of a loop, and is
-not marked. A branch that the reaction has started has used up a number too, so such numbers do not count as
-part of the name. The same rules apply to the tries of a step.
+A branch that a reaction has started has used up a number too, so such numbers do not count as part of the
+name. The same rules apply to the tries of a step.
 """
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
-from flowfabric.core.roles import JournalKey, Role, split
-from flowfabric.task.journal.entries import attachment_key
+import msgspec
+
+from flowfabric.core.roles import JournalKey, shown_parts, split
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.entries import Entries
-    from flowfabric.task.journal.failures import Failure
 
 _NUMBER: Final = re.compile(r"(?<=[/\[])\d+")
-_Stored = tuple[str, int, int, int, int, str]
 
 
-class CleanupCall(NamedTuple):
-    """A call that was made during an exception or after a failure, as its marker stores it."""
+class Place(msgspec.Struct, frozen=True, array_like=True):
+    """Where a call came after a caught failure. The calls of the function that failed divide a loop into items.
+
+    Attributes:
+        after: the key of the latest such call before it, if its branch made any.
+        until: the key of the next one, if there was one.
+        is_routine: whether the handler makes this call for each item that has succeeded.
+        release: the code for which the call's ``site`` is valid.
+    """
+
+    after: JournalKey | None
+    until: JournalKey | None
+    is_routine: bool
+    release: str
+
+
+class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
+    """A call that was made during an exception or after a failure, as its marker stores it.
+
+    Attributes:
+        function: a digest of a step's function, or 0 for any other call.
+        is_exact: whether the fingerprint covers all that the call is given.
+        site: a digest of the lines of the handler's code that made the call.
+        point: a digest of the failed calls behind the reaction and of the progress so far, or 0.
+        path: the path of the branch that reacted. The call may be in a branch that this one started.
+        place: None for a call that was made while the exception was passing.
+    """
 
     name: str
     ordinal: int
     fingerprint: int
     function: int
-    """A digest of a step's function, or 0 for any other call."""
+    is_exact: bool
+    site: int
     point: int
-    """A digest of the failed calls behind the reaction and of the progress so far. 0 if no call failed."""
     path: str
-    """The path of the branch that reacted. The call may be in a branch that this one started."""
-
-
-class _Made(NamedTuple):
-    """A call of this run, with the exception that was being handled and the value of ``next_tick``."""
-
-    call: CleanupCall
-    branch: Branch
-    error: BaseException | None
-    tick: int
+    place: Place | None = None
 
 
 class FailedCleanups:
-    """The marked records of one journal, and the calls of this run that may have to be marked.
+    """The marked records of one journal.
+
+    Args:
+        journal: the journal.
+        markers: its entries with the role ``FAILED_CLEANUP``.
+        ordinals: how often this run has used each name so far.
+        release: an id of the running code.
 
     Attributes:
         marked: the marked calls, by name and ordinal.
     """
 
-    def __init__(self, journal: Entries, markers: Iterable[JournalEntry]) -> None:
-        self._journal = journal
+    def __init__(
+        self, journal: Entries, markers: Iterable[JournalEntry], ordinals: Mapping[str, int], release: str
+    ) -> None:
+        self._journal, self._ordinals, self._release = journal, ordinals, release
         self.marked: dict[str, dict[int, CleanupCall]] = {}
-        self._in_branches: dict[tuple[str, int, int], list[CleanupCall]] = {}
-        """The marked calls in branches that a reaction has started, by their signatures."""
-        self._branch_names: set[str] = set()
+        self._in_branches: dict[str, dict[tuple[int, int], list[CleanupCall]]] = {}
+        """The marked calls in branches that a reaction has started, by name without numbers and by call."""
         self._offers: dict[str, dict[object, deque[int]]] = {}
         """By name, the marked ordinals in order, under each of the keys by which ``choose`` finds them."""
-        self._taken: dict[str, set[int]] = {}
-        self._made: list[_Made] = []
+        self._taken: dict[str, set[int]] = defaultdict(set)
         for marker in markers:
-            self._add(CleanupCall(*journal.value_of(marker, _Stored)))
+            self.add(journal.value_of(marker, CleanupCall))
 
     def concerns(self, name: str) -> bool:
         """Return whether a call with this name may have to take or skip a marked record."""
-        return name in self.marked or (bool(self._branch_names) and _unnumbered(name) in self._branch_names)
+        return name in self.marked or (bool(self._in_branches) and _unnumbered(name) in self._in_branches)
 
-    def choose(self, call: CleanupCall, *, takes_any: bool) -> tuple[JournalKey, int]:
+    def choose(self, call: CleanupCall, *, is_reacting: bool, may_repeat: bool) -> tuple[JournalKey, int]:
         """Return the journal key for a call, and its name's new count of used ordinals.
 
         Args:
             call: the call. Its ordinal is the number of its name's ordinals that were used or skipped.
-            takes_any: whether the call repeats a failed attempt's cleanup, whatever its arguments are now.
-        """
-        name, count, marked = call.name, call.ordinal, self.marked.get(call.name, {})
-        while count in marked:
-            count += 1
-        taken, offers = self._taken.setdefault(name, set()), self._offers_of(name)
-        for key in ((call.fingerprint, call.function), None if takes_any else call.point):
-            ordinals = offers.get(key, deque())
-            while ordinals and ordinals[0] in taken:
-                ordinals.popleft()
-            if ordinals and ordinals[0] < count:
-                taken.add(ordinals[0])
-                return (name, ordinals[0]), count
-        if call.fingerprint and self._in_branches and (name, count) not in self._journal.recorded:
-            for one in self._in_branches.get(_signature(call), ()):
-                taken = self._taken.setdefault(one.name, set())
-                if one.name != name and name.startswith(one.path) and one.ordinal not in taken:
-                    taken.add(one.ordinal)
-                    # The call's own number stays free, so that a re-run chooses the same.
-                    return (one.name, one.ordinal), count + 1
-        return (name, count), count + 1
+            is_reacting: whether an exception is passing.
+            may_repeat: whether making the call once more does no harm, as with a note.
 
-    def note_call(self, call: CleanupCall, branch: Branch, error: BaseException | None, tick: int) -> None:
-        """Remember a call that the handler has made after a failure, or while it was handling ``error``."""
-        self._made.append(_Made(call, branch, error, tick))
+        Raises:
+            HeldBackInterrupt: it is unknown whether a marked record belongs to the call.
+        """
+        journal, name, count = self._journal, call.name, call.ordinal
+        while count in self.marked.get(name, ()):
+            count += 1
+        # A rollback repeats the failed attempt's cleanup, whatever its arguments are now.
+        keys = (
+            (call.fingerprint, call.function),
+            "cleanup" if is_reacting and journal.repeats_failures else None,
+        )
+        for key in (*keys, call.point):
+            for ordinal in self._offered(name, key):
+                if ordinal < count:
+                    return self._take(name, ordinal), count
+                break
+
+        doubtful = None
+        for one in (self.marked[name][ordinal] for ordinal in self._offered(name, "placed")):
+            assert one.place is not None
+            if one.ordinal < count and one.function == call.function and self._is_at(one.place):
+                if one.fingerprint == call.fingerprint:
+                    return self._take(name, one.ordinal), count
+                if doubtful is None and (one.site == call.site or one.place.release != self._release):
+                    doubtful = one
+        if (name, count) in journal.recorded:
+            return (name, count), count + 1
+        if (other := self._in_other_branch(call)) is not None:
+            # The call's own number stays free, so that a re-run chooses the same.
+            return self._take(other.name, other.ordinal), count + 1
+        if doubtful is None or may_repeat:
+            return (name, count), count + 1
+        assert doubtful.place is not None
+        if not (doubtful.place.is_routine or journal.repeats_failures):
+            journal.leased.hold_back(
+                f"an earlier attempt made the call {shown_parts(journal.full_names.get(name, name))[1]!r} "
+                "with other arguments, after a failure that has now gone, and it is unknown whether to make "
+                "it again. To make it again, give it a name that says what has changed; to keep its result, "
+                "give it the earlier arguments"
+            )
+        return self._take(name, doubtful.ordinal), count
+
+    def add(self, call: CleanupCall) -> None:
+        """Add a marked call."""
+        self.marked.setdefault(call.name, {})[call.ordinal] = call
+        self._offers.pop(call.name, None)
+        if split(call.name)[0] != call.path:
+            calls = self._in_branches.setdefault(_unnumbered(call.name), {})
+            calls.setdefault((call.fingerprint, call.function), []).append(call)
 
     def rewind(self, name: str) -> None:
         """Offer a name's records again, to the next try of a step."""
         self._taken.pop(name, None)
         self._offers.pop(name, None)
 
-    async def mark(
-        self, path: str, reasons: Sequence[BaseException], failed_at: int | None, retried: Sequence[Failure]
-    ) -> None:
-        """Mark the reactions to the failure that has ended an attempt, or a step's try.
-
-        Args:
-            path: the prefix of the names inside that step, or an empty string.
-            reasons: that exception, and the exceptions that led to it.
-            failed_at: the value of ``next_tick`` after which a cancellation is part of the failure, if any.
-            retried: the failures whose calls are made again. Those calls keep their place.
-        """
-        journal, ids, writes = self._journal, set(map(id, reasons)), []
-        retried_keys = {failure.journal_key for failure in retried}
-        looping = {
-            part for failure in retried for part in (failure.function, split(failure.journal_key[0])[1])
-        }
-        informed = {branch: failure.tick for failure in reversed(retried) for branch in failure.witnesses}
-        for made in self._made:
-            call, error = made.call, made.error
-            is_cancelled = isinstance(error, asyncio.CancelledError) and failed_at is not None
-            is_cleanup = not ids.isdisjoint(_contexts(error)) or (
-                is_cancelled and made.tick > (failed_at or 0)
-            )
-            is_later = (call.function or split(call.name)[1]) not in looping and _follows(made, informed)
-            is_inside = journal.full_names.get(call.name, call.name).startswith(path)
-            journal_key = call.name, call.ordinal
-            is_new = journal_key not in retried_keys and call.ordinal not in self.marked.get(call.name, ())
-            if (is_cleanup or is_later) and is_inside and is_new:
-                self._add(call)
-                marker = attachment_key(journal_key, Role.FAILED_CLEANUP, 0)
-                # The codecs apply, because short arguments could be guessed from their fingerprint.
-                writes.append(journal.record_result(marker, Role.FAILED_CLEANUP, tuple(call), _Stored))
-        await asyncio.gather(*writes)
-
-    def _add(self, call: CleanupCall) -> None:
-        self.marked.setdefault(call.name, {})[call.ordinal] = call
-        self._offers.pop(call.name, None)
-        if split(call.name)[0] != call.path:
-            self._in_branches.setdefault(_signature(call), []).append(call)
-            self._branch_names.add(_unnumbered(call.name))
-
-    def _offers_of(self, name: str) -> dict[object, deque[int]]:
+    def _offered(self, name: str, key: object) -> Iterable[int]:
+        """Return, in order, the ordinals under a key of ``_offers`` that no call has taken."""
         if name not in self._offers:
             offers = self._offers[name] = defaultdict(deque)
             for ordinal, call in sorted(self.marked.get(name, {}).items()):
-                for key in ((call.fingerprint, call.function), None, *filter(None, [call.point])):
-                    offers[key].append(ordinal)
-        return self._offers[name]
+                identity = (call.fingerprint, call.function) if call.is_exact or call.place is None else None
+                for own in filter(None, (identity, call.point, "placed" if call.place else "cleanup")):
+                    offers[own].append(ordinal)
+        ordinals, taken = self._offers[name].get(key, deque()), self._taken[name]
+        while ordinals and ordinals[0] in taken:
+            ordinals.popleft()
+        return (ordinal for ordinal in ordinals if ordinal not in taken)
 
+    def _in_other_branch(self, call: CleanupCall) -> CleanupCall | None:
+        """Return an equal marked call in a branch that has another number now."""
+        calls = self._in_branches.get(_unnumbered(call.name), {}) if self._in_branches else {}
+        for one in calls.get((call.fingerprint, call.function), ()):
+            is_free = one.name != call.name and one.ordinal not in self._taken[one.name]
+            if one.place is None:
+                is_same = bool(call.fingerprint)
+            else:
+                is_same = one.is_exact or (one.place.is_routine and self._is_at(one.place))
+            if is_free and is_same and call.name.startswith(one.path):
+                return one
+        return None
 
-def _follows(made: _Made, informed: Mapping[Branch, int]) -> bool:
-    """Return whether a call's branch knew of a failure, or was started by a branch that did.
+    def _is_at(self, place: Place) -> bool:
+        has_begun = place.after is None or self._is_reached(place.after)
+        return has_begun and not (place.until is not None and self._is_reached(place.until))
 
-    Args:
-        made: the call.
-        informed: for each branch that knew of a failure, the value of ``next_tick`` since which it did.
-    """
-    tick = made.tick
-    for branch in made.branch.lineage():
-        if branch.gate is not made.branch.gate:
-            break
-        if informed.get(branch, tick) < tick:
-            return True
-        tick = branch.begun_at
-    return False
+    def _is_reached(self, journal_key: JournalKey) -> bool:
+        name, ordinal = journal_key
+        if ordinal in self.marked.get(name, ()):
+            return ordinal in self._taken[name]
+        return ordinal < self._ordinals.get(name, 0)
 
-
-def _signature(call: CleanupCall) -> tuple[str, int, int]:
-    return _unnumbered(call.name), call.fingerprint, call.function
+    def _take(self, name: str, ordinal: int) -> JournalKey:
+        self._taken[name].add(ordinal)
+        return name, ordinal
 
 
 def _unnumbered(name: str) -> str:
     path, own = split(name)
     return _NUMBER.sub("", path) + own
-
-
-def _contexts(error: BaseException | None) -> set[int]:
-    """Return the ids of an exception, and of those that were being handled when it was raised."""
-    ids: set[int] = set()
-    while error is not None and id(error) not in ids:
-        ids.add(id(error))
-        error = error.__context__
-    return ids

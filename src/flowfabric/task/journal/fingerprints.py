@@ -12,6 +12,7 @@ import inspect
 from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
+from pathlib import PurePath
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -36,7 +37,14 @@ def _plain(value: Any) -> Any:
     return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
 
 
+def _only_plain(value: Any) -> Any:
+    if (plain := _plain(value)) is None:
+        raise NotImplementedError
+    return plain
+
+
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic").encode
+_encode_plain: Final = msgspec.msgpack.Encoder(enc_hook=_only_plain).encode
 
 
 def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
@@ -57,27 +65,44 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 
 
 def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
-    """Return a step's fingerprint."""
-    return fingerprint_of(name, function)[0]
+    """Return the fingerprint by which a retry recognises a step. It covers names and whole collections."""
+    if not (function.args or function.keywords):
+        return fingerprint_of(name, function)[0]
+    return digest_of(name, [*map(_text, function.args), {k: _text(v) for k, v in function.keywords.items()}])
+
+
+def has_plain_arguments(function: functools.partial[Any]) -> bool:
+    """Return whether a step has arguments, and ``fingerprint_of_step`` tells all their values apart."""
+    arguments = [one for one in (*function.args, *function.keywords.values()) if not callable(one)]
+    with suppress(Exception):  # encoding fails for other objects, cycles and huge integers
+        return bool(arguments and _encode_plain([*map(_text, arguments)]))
+    return False
+
+
+def _text(value: Any) -> Any:
+    return str(value) if isinstance(value, PurePath) else value
 
 
 def function_digest(call: functools.partial[Any]) -> int:
     """Return a digest that tells a step's function from others, and survives the edits of a deployment."""
-    return digest_of("function", _identity(call.func))
+    # A function among the arguments may be the one that does the work, as with `asyncio.to_thread`.
+    passed = [one for one in call.args if inspect.isroutine(one) or isinstance(one, functools.partial)]
+    return digest_of("function", [*map(_identity, (call.func, *passed))])
 
 
 def fingerprint_of_branches(name: str, branches: Sequence[Any]) -> int:
     """Return the fingerprint of a race, from the functions and the arguments of its coroutines.
 
-    Numbers and times are left out, because a timeout is often computed from the clock.
+    The durations of the engine's own waits are left out, because they are often computed from the clock.
     """
     parts: list[Any] = []
     for branch in filter(inspect.iscoroutine, branches):
         parts.append(branch.__qualname__)
+        is_own = str(branch.cr_frame and branch.cr_frame.f_globals.get("__name__")).startswith("flowfabric.")
         for value in inspect.getcoroutinelocals(branch).values():
             if isinstance(value, (FunctionType, functools.partial)):
                 parts.append(_identity(value))
-            elif not isinstance(value, (int, float, timedelta, datetime)):
+            elif not (is_own and isinstance(value, (int, float, timedelta, datetime))):
                 # A call of `task` that has its journal key already is identified by it.
                 parts.append(digest_of(name, [_head(inspect.getattr_static(value, "journal_key", value))]))
     return digest_of(name, parts)

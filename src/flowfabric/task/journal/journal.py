@@ -20,6 +20,8 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.ids import plain_text
@@ -39,15 +41,16 @@ from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.journal.failed_cleanups import CleanupCall, FailedCleanups
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
-from flowfabric.task.journal.fingerprints import function_digest
+from flowfabric.task.journal.fingerprints import function_digest, has_plain_arguments
 from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.reactions import MadeCall, call_site, reactions
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.versions import JournalGuard
 from flowfabric.task.leases.lease import Phase, Stop
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
@@ -96,8 +99,9 @@ class Journal(Entries):
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
+        self.release = f"{code.release}/{code.version}"
         markers = entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]
-        self._cleanups = FailedCleanups(self, markers) if markers else None
+        self._cleanups = FailedCleanups(self, markers, self.ordinals, self.release) if markers else None
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
         if self._cleanups is not None:
             self.guard.failed_cleanups = self._cleanups.marked
@@ -107,7 +111,8 @@ class Journal(Entries):
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
-        self.release = f"{code.release}/{code.version}"
+        self._made: list[MadeCall] = []
+        """The calls that this run has made during an exception or after a failure."""
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
         """The journal names that were used by a call whose order a re-run cannot reproduce.
@@ -167,6 +172,7 @@ class Journal(Entries):
         alike: str = "",
         fingerprint: Callable[[str, Any], int] | None = None,
         arguments: Any = None,
+        may_repeat: bool = False,
     ) -> JournalKey:
         """Allocate the journal key for the next use of a name in the calling branch.
 
@@ -178,8 +184,10 @@ class Journal(Entries):
             fingerprint: the function that hashes the call's journal name and arguments, unless the name alone
                 says what the call does. It is needed only after a failure; see ``failed_cleanups``.
             arguments: the arguments to hash, or a step's function with its arguments.
+            may_repeat: whether the call does no harm if a retry makes it once more.
 
         Raises:
+            HeldBackInterrupt: it is unknown whether a failed attempt has made this call already.
             JournalMismatch: the name was already used, and a re-run may make those uses in another order.
             InvalidInput: the call is inside the transaction of a database step.
         """
@@ -218,9 +226,14 @@ class Journal(Entries):
             log = self.logs.get(branch.gate) if self._origins and branch.gate is not None else None
             may_react = error is not None or (log is not None and log.has_failures)
             if may_react or (self._cleanups is not None and self._cleanups.concerns(stored)):
-                function = function_digest(arguments) if isinstance(arguments, partial) else 0
-                call = CleanupCall(*journal_key, fingerprint(stored, arguments), function, 0, "")
-                journal_key, count = self._cleanup_key(call, branch, error, may_react=may_react)
+                call = self._describe(journal_key, fingerprint(stored, arguments), arguments, branch, error)
+                if self._cleanups is not None:
+                    journal_key, count = self._cleanups.choose(
+                        call, is_reacting=error is not None, may_repeat=may_repeat
+                    )
+                if may_react and self.claim.journal_format >= FORMAT_4:
+                    call = replace(call, name=journal_key[0], ordinal=journal_key[1])
+                    self._made.append(MadeCall(call, branch, error, next_tick()))
         self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
@@ -232,26 +245,26 @@ class Journal(Entries):
         stored, _ = _stored_name(self.branch().path, name, self.claim.journal_format)
         return stored, self.ordinals.get(stored, 0)
 
-    def _cleanup_key(
-        self, call: CleanupCall, branch: Branch, error: BaseException | None, *, may_react: bool
-    ) -> tuple[JournalKey, int]:
-        """Return the key of a possible reaction, or of a call with a reaction's name, and the new count."""
-        cleanups = self._cleanups = self._cleanups or FailedCleanups(self, ())
-        log = None if branch.gate is None else self.logs.get(branch.gate)
-        point, reacting = 0, branch
-        if log is not None and may_react:
+    def _describe(
+        self,
+        journal_key: JournalKey,
+        fingerprint: int,
+        arguments: Any,
+        branch: Branch,
+        error: BaseException | None,
+    ) -> CleanupCall:
+        """Return what identifies a call that may react to a failure, or that has such a call's name."""
+        log, point = None if branch.gate is None else self.logs.get(branch.gate), 0
+        if log is not None and (error is not None or log.has_failures):
             point = log.latest_point() if error is None else log.point_of(self._reasons_of(error))
-        while reacting.begun_by is not None and (
-            reacting.exception is not None or (log is not None and log.has_failed_before(reacting))
+        while branch.begun_by is not None and (
+            branch.exception is not None or (log is not None and log.has_failed_before(branch))
         ):
-            reacting = reacting.begun_by
-        call = call._replace(point=point, path=reacting.path)
-        journal_key, count = cleanups.choose(call, takes_any=may_react and self.repeats_failures)
-        if may_react and self.claim.journal_format >= FORMAT_4:
-            cleanups.note_call(
-                call._replace(name=journal_key[0], ordinal=journal_key[1]), branch, error, next_tick()
-            )
-        return journal_key, count
+            branch = branch.begun_by
+        function, is_exact = 0, bool(fingerprint)
+        if isinstance(arguments, partial):
+            function, is_exact = function_digest(arguments), has_plain_arguments(arguments)
+        return CleanupCall(*journal_key, fingerprint, function, is_exact, call_site(), point, branch.path)
 
     def rewind(self, names: set[str]) -> None:
         """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
@@ -415,15 +428,30 @@ class Journal(Entries):
         lease, reasons = self.leased.lease, self._reasons_of(error)
         with engine_code():
             if not lease.is_interrupted:
-                if self._cleanups is not None:
+                if self._made:
                     # This comes first, because the retry markers let a re-run get further.
                     retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self._cleanups.mark(path, reasons, failed_at, retried)
+                    await self._mark(path, reactions(self._made, reasons, failed_at, retried, self.release))
                 await log.end_attempt(reasons)
-            elif self._cleanups is not None and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
+            elif self._made and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
-                    await self._cleanups.mark(path, reasons, lease.interrupted_at, ())
+                    await self._mark(
+                        path, reactions(self._made, reasons, lease.interrupted_at, (), self.release)
+                    )
+
+    async def _mark(self, path: str, calls: Iterable[CleanupCall]) -> None:
+        """Store a marker for each of the calls below a path that has none."""
+        cleanups = self._cleanups = self._cleanups or FailedCleanups(self, (), self.ordinals, self.release)
+        writes = []
+        for call in calls:
+            is_inside = self.full_names.get(call.name, call.name).startswith(path)
+            if is_inside and call.ordinal not in cleanups.marked.get(call.name, ()):
+                cleanups.add(call)
+                marker = attachment_key((call.name, call.ordinal), Role.FAILED_CLEANUP, 0)
+                # The codecs apply, because short arguments could be guessed from their fingerprint.
+                writes.append(self.record_result(marker, Role.FAILED_CLEANUP, call, CleanupCall))
+        await asyncio.gather(*writes)
 
     async def end_run(self) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.

@@ -1,0 +1,125 @@
+"""Finding the calls that an attempt made because of its failure, or after it; see ``failed_cleanups``.
+
+These are the calls made while the exception was passing, as in ``finally``, and those that followed a caught
+failure which the retry makes again, as after ``gather(return_exceptions=True)``. Further calls of the
+function that has failed are the next items of a loop. They are not marked, and so keep their positions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from flowfabric.core.roles import JournalKey, split
+from flowfabric.task.journal.failed_cleanups import CleanupCall, Place
+from flowfabric.task.journal.fingerprints import digest_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from flowfabric.reruns.branches import Branch
+    from flowfabric.task.journal.failures import Failure
+
+_BELOW_HANDLER: Final = ("asyncio.", "threading", "flowfabric.worker.", "flowfabric.reruns.")
+
+
+class MadeCall(NamedTuple):
+    """A call of this run, with the exception that was being handled and the value of ``next_tick``."""
+
+    call: CleanupCall
+    branch: Branch
+    error: BaseException | None
+    tick: int
+
+
+def call_site() -> int:
+    """Return a digest of the lines that the current branch's frames are at."""
+    frame, lines = inspect.currentframe(), []
+    while frame is not None and not (module := str(frame.f_globals.get("__name__"))).startswith(
+        _BELOW_HANDLER
+    ):
+        if not module.startswith("flowfabric."):
+            lines.append((frame.f_code.co_qualname, frame.f_lineno))
+        frame = frame.f_back
+    return digest_of("site", lines)
+
+
+def reactions(
+    made: Sequence[MadeCall],
+    reasons: Sequence[BaseException],
+    failed_at: int | None,
+    retried: Sequence[Failure],
+    release: str,
+) -> Iterator[CleanupCall]:
+    """Yield the calls to mark, once an exception has ended an attempt or a step's try.
+
+    Args:
+        made: the calls that this run has made during an exception or after a failure, in order.
+        reasons: that exception, and the exceptions that led to it.
+        failed_at: the value of ``next_tick`` after which a cancellation is part of the failure, if any.
+        retried: the failures whose calls are made again, in order.
+        release: an id of the running code.
+    """
+    ids, retried_keys = set(map(id, reasons)), {failure.journal_key for failure in retried}
+    informed = {branch: failure for failure in reversed(retried) for branch in failure.witnesses}
+    later: dict[Branch, list[CleanupCall]] = defaultdict(list)
+    for call, branch, error, tick in made:
+        is_cancelled = isinstance(error, asyncio.CancelledError) and failed_at is not None
+        if not ids.isdisjoint(_contexts(error)) or (is_cancelled and tick > (failed_at or 0)):
+            if (call.name, call.ordinal) not in retried_keys:
+                yield call
+        elif (witness := _witness(branch, tick, informed)) is not None:
+            later[witness].append(call)
+    for witness, calls in later.items():
+        yield from _placed(calls, informed[witness], witness.path, retried_keys, release)
+
+
+def _placed(
+    calls: list[CleanupCall], failure: Failure, path: str, retried: set[JournalKey], release: str
+) -> Iterator[CleanupCall]:
+    """Yield the calls that followed a failure in a branch or below it, each with its place."""
+    failed_path, failed_name = split(failure.journal_key[0])
+    items: list[tuple[JournalKey | None, list[CleanupCall]]] = [
+        (failure.journal_key if failed_path == path else None, [])
+    ]
+    for call in calls:
+        if _kind(call) not in (failure.function, failed_name):
+            items[-1][1].append(call)
+        elif split(call.name)[0] == path:
+            items.append(((call.name, call.ordinal), []))
+    # The last item ends with the code after the loop, so its own calls are known by the other items'.
+    usual = {_kind(call) for _, own in items[:-1] for call in own}
+    for index, (after, own) in enumerate(items, 1):
+        until = items[index][0] if index < len(items) else None
+        is_item = index > 1 and after not in retried and retried.isdisjoint((c.name, c.ordinal) for c in own)
+        for call in own:
+            yield replace(call, place=Place(after, until, is_item and _kind(call) in usual, release))
+
+
+def _kind(call: CleanupCall) -> int | str:
+    return call.function or split(call.name)[1]
+
+
+def _witness(caller: Branch, tick: int, informed: Mapping[Branch, Failure]) -> Branch | None:
+    """Return the outermost branch that knew of a failure when it made a call, or started the caller."""
+    witness = None
+    for branch in caller.lineage():
+        if branch.gate is not caller.gate:
+            break
+        if branch in informed and informed[branch].tick < tick:
+            witness = branch
+        tick = branch.begun_at
+    return witness
+
+
+def _contexts(error: BaseException | None) -> set[int]:
+    """Return the ids of an exception, and of those that were being handled when it was raised."""
+    ids: set[int] = set()
+    while error is not None and id(error) not in ids:
+        ids.add(id(error))
+        error = error.__context__
+    return ids
