@@ -79,3 +79,41 @@ async def test_a_lambda_that_needs_the_event_loop_is_told_why_it_has_none(ff, si
 
     with pytest.raises(RunFailed, match="async def"):
         await (await ff.submit(order)).result()
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_the_cleanup_of_a_try_that_has_timed_out_may_wait(ff, sim, did, is_busy):
+    @ff.handler
+    async def release(task: Task):
+        await task.sleep(60)
+        await task.step("release", did.append, "released")
+
+    @ff.handler(version=1)
+    async def order(task: Task):
+        async def work():
+            try:
+                await (asyncio.sleep(60) if is_busy else task.wait_for_signal("paid"))
+            finally:
+                await task.call(release)
+
+        with pytest.raises(TimeoutError):
+            await task.with_options(timeout=0.05 if is_busy else HOUR).step("work", work)
+
+    await (await ff.submit(order)).result(timeout=10)
+    assert did == ["released"]
+
+
+async def test_a_signal_that_came_in_time_counts_although_the_worker_is_late(ff, sim):
+    @ff.handler
+    async def order(task: Task):
+        async def work():
+            await task.sleep(HOUR / 2)
+            return (await task.wait_for_signal("paid")).payload
+
+        return await task.with_options(timeout=HOUR).step("work", work)
+
+    run = await ff.submit(order)
+    await sim.settle()
+    await run.signal("paid", 7)
+    await sim.outage(2 * HOUR)
+    assert await run.result() == 7

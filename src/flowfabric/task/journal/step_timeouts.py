@@ -45,12 +45,19 @@ class StepTimeout:
             entry = await self._entries.record_sleep(self._journal_key, Role.TIMER, due_at)
         return entry.wake_at or 0
 
-    def apply(self, loop_time: float) -> bool:
-        """Shorten the timeout to the recorded deadline, if there is one. Return whether it is over."""
-        if self._limit.expired():
-            return True
-        if (entry := self._entries.recorded.get(self._journal_key)) is None:
-            return False
-        left_s = ((entry.wake_at or 0) - self._entries.now_ms) / 1_000
-        self._limit.reschedule(min(loop_time + left_s, self._limit.when() or 0))
-        return left_s <= 0
+    @property
+    def is_running(self) -> bool:
+        """Whether the timeout has not fired. Afterwards, the try's cleanup code may wait like any other."""
+        return not self._limit.expired()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether a recorded deadline has passed."""
+        entry = self._entries.recorded.get(self._journal_key)
+        return entry is not None and (entry.wake_at or 0) <= self._entries.now_ms
+
+    def apply(self, loop_time: float) -> None:
+        """Shorten the timeout to the recorded deadline, if there is one."""
+        if (entry := self._entries.recorded.get(self._journal_key)) is not None:
+            left_s = ((entry.wake_at or 0) - self._entries.now_ms) / 1_000
+            self._limit.reschedule(min(loop_time + left_s, self._limit.when() or 0))

@@ -258,8 +258,18 @@ class Waits:
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         for gate in self._journal.logs:
             gate.apply_deadlines()
-        timeouts = {one.timeout: None for wait in waits for one in wait.tries if one.timeout is not None}
-        if timeouts and [timeout for timeout in timeouts if timeout.apply(self._run.loop.time())]:
+        timeouts = {
+            one.timeout: None
+            for wait in waits
+            for one in wait.tries
+            if one.timeout and one.timeout.is_running
+        }
+        is_over = bool(timeouts) and any(timeout.is_over for timeout in timeouts)
+        if is_over and any(wait.is_new for wait in waits):
+            return await self._stay(waits, POLL_S_MIN)  # An answer may have come while no worker ran.
+        for timeout in timeouts:
+            timeout.apply(self._run.loop.time())
+        if is_over:
             return POLL_S_MIN  # The try is being cancelled.
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
