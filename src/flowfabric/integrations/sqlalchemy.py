@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import sqlite3
-from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
@@ -37,9 +36,10 @@ from flowfabric.task.calls.database_steps import (
     needs_transactions,
     sqlstate_of,
 )
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterator
+    from collections.abc import Awaitable, Callable, Coroutine, Generator
 
     from sqlalchemy.orm import Session, SessionTransaction
 
@@ -204,8 +204,8 @@ class _StepTransaction:
         self._session.connection = self._connection_for_function  # type: ignore[method-assign]
         return True
 
-    @contextmanager
-    def unless_taken(self) -> Iterator[None]:
+    @transparent_context
+    def unless_taken(self) -> Generator[None, None, None]:
         """Discard the block's error if another try has committed, because that try's result counts."""
         try:
             yield

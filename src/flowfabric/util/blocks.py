@@ -19,22 +19,25 @@ class _Block(Generic[T]):
     def __enter__(self) -> T:
         return next(self._generator)
 
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
         if error is None:
             next(self._generator, None)
-            return
+            return False
         traceback = error.__traceback__
         try:
             self._generator.throw(error)
         except BaseException as raised:
+            if isinstance(raised, StopIteration) and raised is not error:
+                return True
             # A generator turns a `StopIteration` that passes through it into a `RuntimeError`.
             if raised is not error and not (isinstance(error, StopIteration) and raised.__cause__ is error):
                 raise
         error.with_traceback(traceback)
+        return False
 
 
 def transparent_context(function: Callable[P, Generator[T, None, None]]) -> Callable[P, _Block[T]]:
-    """Make a context manager as ``contextlib.contextmanager`` does, for a generator that swallows nothing.
+    """Make a context manager as ``contextlib.contextmanager`` does, without changing exceptions.
 
     ``contextlib`` assigns to the exception's ``__traceback__``, which a frozen dataclass refuses.
     """

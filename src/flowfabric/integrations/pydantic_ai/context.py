@@ -11,8 +11,8 @@ tasks change between versions of Pydantic AI, so they do not appear in journal n
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -23,6 +23,7 @@ from pydantic_ai.messages import ModelResponse
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.task import Task
 from flowfabric.task.integration import Integration
+from flowfabric.util.blocks import transparent_context
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,8 +69,8 @@ def current_context() -> AgentContext:
     return context
 
 
-@contextmanager
-def using(context: AgentContext) -> Iterator[None]:
+@transparent_context
+def using(context: AgentContext) -> Generator[None, None, None]:
     """Make ``context`` the current agent context for the duration of the block."""
     token = _context.set(context)
     try:
@@ -88,8 +89,8 @@ def agent_branch(label: str = "") -> AbstractContextManager[None]:
     return Integration(current_context().task).framework_branch(_is_agent_loop, label=label)
 
 
-@contextmanager
-def tool_call_branch(ctx: RunContext[Any] | None) -> Iterator[bool]:
+@transparent_context
+def tool_call_branch(ctx: RunContext[Any] | None) -> Generator[bool, None, None]:
     """Enter the journal branch of the tool call that ``ctx`` describes. Yield whether the branch is new.
 
     The branch is named after the call's position in the recorded response. The order in which concurrent

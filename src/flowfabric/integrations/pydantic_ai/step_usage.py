@@ -6,8 +6,7 @@ the step's result or exception, and reaches the agent when that does, in the fir
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Generator, Iterable
 from copy import copy
 from typing import Any, Final
 
@@ -16,6 +15,7 @@ from pydantic_ai import RunContext
 from pydantic_ai.usage import RunUsage
 
 from flowfabric.integrations.pydantic_ai.error_data import attach, detach
+from flowfabric.util.blocks import transparent_context
 
 _FIELDS: Final = TypeAdapter(RunUsage)
 
@@ -33,8 +33,8 @@ class StepUsage:
         self._before = copy(self._shared)
         self.added: dict[str, Any] = {}
 
-    @contextmanager
-    def measuring(self) -> Iterator[None]:
+    @transparent_context
+    def measuring(self) -> Generator[None, None, None]:
         """Return a block for one try of the step. An exception that leaves it carries the usage."""
         own = copy(self._before)
         for ctx in self._contexts:

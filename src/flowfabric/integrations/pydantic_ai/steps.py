@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, replace
@@ -42,6 +42,7 @@ from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.task.integration import Integration, PaidCall
+from flowfabric.util.blocks import transparent_context
 
 P = TypeVar("P")
 W = TypeVar("W")
@@ -155,8 +156,8 @@ def _context_in(params: Any) -> tuple[str, RunContext[Any] | None]:
     return field, getattr(params, field, None)
 
 
-@contextmanager
-def marking_final_errors() -> Iterator[None]:
+@transparent_context
+def marking_final_errors() -> Generator[None, None, None]:
     """Mark permanent errors raised in the block, so that neither the step nor the execution is retried."""
     try:
         yield

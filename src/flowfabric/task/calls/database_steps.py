@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import functools
 import logging
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric.codec import Undecodable
@@ -21,9 +20,10 @@ from flowfabric.task.base import TaskBase, runtime_of
 from flowfabric.task.calls.database_codecs import RowCodecs, Wait
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.leases.lease import Stop
+from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator
 
 F = TypeVar("F", bound="Callable[..., Any]")
 
@@ -63,8 +63,8 @@ class DatabaseStep:
         wrapper.__name__, wrapper.__annotations__ = self._name, {"return": self._returns}
         return wrapper
 
-    @contextmanager
-    def running(self) -> Iterator[str]:
+    @transparent_context
+    def running(self) -> Generator[str, None, None]:
         """Yield the step's key, and refuse the task's journalled calls until the block ends.
 
         Raises:
