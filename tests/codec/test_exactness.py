@@ -304,3 +304,8 @@ async def test_values_are_the_same_in_steps_inputs_signals_and_results(ff, sim):
     await sim.settle()
     await run.signal("votes", votes)
     assert repr([await run.result(), seen, calls]) == repr([fares, [votes, votes], [1]])
+
+
+def test_the_earliest_datetime_in_a_zone_is_stored():
+    earliest = datetime.min.replace(tzinfo=ZoneInfo("Europe/Berlin"))
+    assert decode_result(*encode_result(earliest, datetime, "step"), datetime).year == 1

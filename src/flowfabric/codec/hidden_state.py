@@ -15,6 +15,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from datetime import UTC, datetime, time
 from itertools import chain, repeat
 from operator import is_
@@ -104,7 +105,9 @@ def encodable(value: Any) -> Any:
         return value
     if isinstance(value, datetime):
         # An offset is written in whole minutes, which would move the instant.
-        return value.astimezone(UTC) if has_offset_seconds(value) else value
+        with suppress(OverflowError):  # `datetime.min` stands for no instant
+            return value.astimezone(UTC) if has_offset_seconds(value) else value
+        return value
     if _stored_fields(kind) is not None:
         return _encodable_record(value)
     if isinstance(value, Mapping):
