@@ -32,5 +32,5 @@ def test_an_exception_passes_unchanged(error):
 def test_an_exception_can_be_swallowed_or_replaced():
     with translating():
         raise KeyError
-    with pytest.raises(ValueError, match="^$"), translating():
+    with pytest.raises(ValueError, match=r"^$"), translating():
         raise OSError

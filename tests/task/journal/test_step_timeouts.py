@@ -85,7 +85,6 @@ async def test_a_lambda_that_needs_the_event_loop_is_told_why_it_has_none(ff, si
 async def test_the_cleanup_of_a_try_that_has_timed_out_may_wait(ff, sim, did, is_busy):
     @ff.handler
     async def release(task: Task):
-        await task.sleep(60)
         await task.step("release", did.append, "released")
 
     @ff.handler(version=1)

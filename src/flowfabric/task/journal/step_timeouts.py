@@ -46,18 +46,13 @@ class StepTimeout:
         return entry.wake_at or 0
 
     @property
-    def is_running(self) -> bool:
-        """Whether the timeout has not fired. Afterwards, the try's cleanup code may wait like any other."""
-        return not self._limit.expired()
-
-    @property
     def is_over(self) -> bool:
-        """Whether a recorded deadline has passed."""
+        """Whether the try has timed out, or is about to. Its cleanup code then keeps the worker."""
         entry = self._entries.recorded.get(self._journal_key)
-        return entry is not None and (entry.wake_at or 0) <= self._entries.now_ms
+        return self._limit.expired() or (entry is not None and (entry.wake_at or 0) <= self._entries.now_ms)
 
     def apply(self, loop_time: float) -> None:
         """Shorten the timeout to the recorded deadline, if there is one."""
-        if (entry := self._entries.recorded.get(self._journal_key)) is not None:
+        if (entry := self._entries.recorded.get(self._journal_key)) is not None and not self._limit.expired():
             left_s = ((entry.wake_at or 0) - self._entries.now_ms) / 1_000
             self._limit.reschedule(min(loop_time + left_s, self._limit.when() or 0))

@@ -258,19 +258,13 @@ class Waits:
         instants = [wait.wake_at for wait in waits if wait.wake_at is not None]
         for gate in self._journal.logs:
             gate.apply_deadlines()
-        timeouts = {
-            one.timeout: None
-            for wait in waits
-            for one in wait.tries
-            if one.timeout and one.timeout.is_running
-        }
-        is_over = bool(timeouts) and any(timeout.is_over for timeout in timeouts)
-        if is_over and any(wait.is_new for wait in waits):
-            return await self._stay(waits, POLL_S_MIN)  # An answer may have come while no worker ran.
-        for timeout in timeouts:
+        timeouts = {one.timeout: None for wait in waits for one in wait.tries if one.timeout is not None}
+        # Before a deadline is applied, the store is asked, because an answer may have come while no worker ran.
+        is_asked = not (timeouts and any(wait.is_new for wait in waits))
+        for timeout in timeouts if is_asked else ():
             timeout.apply(self._run.loop.time())
-        if is_over:
-            return POLL_S_MIN  # The try is being cancelled.
+        if timeouts and any(timeout.is_over for timeout in timeouts):
+            return await self._stay(waits, POLL_S if is_asked else POLL_S_MIN)
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
 
