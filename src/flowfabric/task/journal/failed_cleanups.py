@@ -25,7 +25,7 @@ import msgspec
 from flowfabric.core.roles import JournalKey, shown_parts, split
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.journal.entries import Entries
@@ -34,7 +34,7 @@ _NUMBER: Final = re.compile(r"(?<=[/\[])\d+")
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
-    """Where a call came after a caught failure. The calls of the function that failed divide a loop into items.
+    """Where a call came after a caught failure. The failed function's calls divide a loop into items.
 
     Attributes:
         after: the key of the latest such call before it, if its branch made any.
@@ -122,10 +122,8 @@ class FailedCleanups:
             "cleanup" if is_reacting and journal.repeats_failures else None,
         )
         for key in (*keys, call.point):
-            for ordinal in self._offered(name, key):
-                if ordinal < count:
-                    return self._take(name, ordinal), count
-                break
+            if (ordinal := next(self._offered(name, key), count)) < count:
+                return self._take(name, ordinal), count
 
         doubtful = None
         for one in (self.marked[name][ordinal] for ordinal in self._offered(name, "placed")):
@@ -165,7 +163,7 @@ class FailedCleanups:
         self._taken.pop(name, None)
         self._offers.pop(name, None)
 
-    def _offered(self, name: str, key: object) -> Iterable[int]:
+    def _offered(self, name: str, key: object) -> Iterator[int]:
         """Return, in order, the ordinals under a key of ``_offers`` that no call has taken."""
         if name not in self._offers:
             offers = self._offers[name] = defaultdict(deque)

@@ -223,17 +223,11 @@ class Journal(Entries):
         journal_key, count = (stored, ordinal), ordinal + 1
         if fingerprint is not None:
             error = sys.exception() or branch.exception
-            log = self.logs.get(branch.gate) if self._origins and branch.gate is not None else None
-            may_react = error is not None or (log is not None and log.has_failures)
-            if may_react or (self._cleanups is not None and self._cleanups.concerns(stored)):
-                call = self._describe(journal_key, fingerprint(stored, arguments), arguments, branch, error)
-                if self._cleanups is not None:
-                    journal_key, count = self._cleanups.choose(
-                        call, is_reacting=error is not None, may_repeat=may_repeat
-                    )
-                if may_react and self.claim.journal_format >= FORMAT_4:
-                    call = replace(call, name=journal_key[0], ordinal=journal_key[1])
-                    self._made.append(MadeCall(call, branch, error, next_tick()))
+            if error is not None or self._origins or self._cleanups is not None:
+                hashed = partial(fingerprint, stored, arguments)
+                journal_key, count = self._key_after_failure(
+                    journal_key, hashed, arguments, branch, error, may_repeat=may_repeat
+                )
         self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
@@ -245,26 +239,46 @@ class Journal(Entries):
         stored, _ = _stored_name(self.branch().path, name, self.claim.journal_format)
         return stored, self.ordinals.get(stored, 0)
 
-    def _describe(
+    def _key_after_failure(
         self,
         journal_key: JournalKey,
-        fingerprint: int,
+        fingerprint: Callable[[], int],
         arguments: Any,
         branch: Branch,
         error: BaseException | None,
-    ) -> CleanupCall:
-        """Return what identifies a call that may react to a failure, or that has such a call's name."""
-        log, point = None if branch.gate is None else self.logs.get(branch.gate), 0
-        if log is not None and (error is not None or log.has_failures):
+        *,
+        may_repeat: bool,
+    ) -> tuple[JournalKey, int]:
+        """Return a call's key and its name's new count, once this attempt or an earlier one has had a failure."""
+        log, count = None if branch.gate is None else self.logs.get(branch.gate), journal_key[1] + 1
+        may_react = error is not None or (log is not None and log.has_failures)
+        if not (may_react or (self._cleanups is not None and self._cleanups.concerns(journal_key[0]))):
+            return journal_key, count
+        point, reacting = 0, branch
+        if log is not None and may_react:
             point = log.latest_point() if error is None else log.point_of(self._reasons_of(error))
-        while branch.begun_by is not None and (
-            branch.exception is not None or (log is not None and log.has_failed_before(branch))
+        while reacting.begun_by is not None and (
+            reacting.exception is not None or (log is not None and log.has_failed_before(reacting))
         ):
-            branch = branch.begun_by
-        function, is_exact = 0, bool(fingerprint)
-        if isinstance(arguments, partial):
-            function, is_exact = function_digest(arguments), has_plain_arguments(arguments)
-        return CleanupCall(*journal_key, fingerprint, function, is_exact, call_site(), point, branch.path)
+            reacting = reacting.begun_by
+        digest, is_step = fingerprint(), isinstance(arguments, partial)
+        call = CleanupCall(
+            *journal_key,
+            fingerprint=digest,
+            function=function_digest(arguments) if is_step else 0,
+            is_exact=has_plain_arguments(arguments) if is_step else bool(digest),
+            site=call_site(branch),
+            point=point,
+            path=reacting.path,
+        )
+        if self._cleanups is not None:
+            journal_key, count = self._cleanups.choose(
+                call, is_reacting=error is not None, may_repeat=may_repeat
+            )
+        if may_react and self.claim.journal_format >= FORMAT_4:
+            call = replace(call, name=journal_key[0], ordinal=journal_key[1])
+            self._made.append(MadeCall(call, branch, error, next_tick()))
+        return journal_key, count
 
     def rewind(self, names: set[str]) -> None:
         """Reset the use counts of these names, so that a step's next try gets the same journal keys."""

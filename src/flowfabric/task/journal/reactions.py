@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.failures import Failure
 
-_BELOW_HANDLER: Final = ("asyncio.", "threading", "flowfabric.worker.", "flowfabric.reruns.")
+_BELOW_HANDLER: Final = ("asyncio.", "flowfabric.worker.", "flowfabric.reruns.")
+_NOT_HANDLER: Final = ("flowfabric.", "asyncio.", "concurrent.", "threading", "queue")
 
 
 class MadeCall(NamedTuple):
@@ -36,13 +38,17 @@ class MadeCall(NamedTuple):
     tick: int
 
 
-def call_site() -> int:
-    """Return a digest of the lines that the current branch's frames are at."""
-    frame, lines = inspect.currentframe(), []
-    while frame is not None and not (module := str(frame.f_globals.get("__name__"))).startswith(
-        _BELOW_HANDLER
-    ):
-        if not module.startswith("flowfabric."):
+def call_site(branch: Branch) -> int:
+    """Return a digest of the lines that a branch's frames are at. A sync handler's thread is blocked in them."""
+    thread = branch.caller if isinstance(branch.caller, int) else None
+    if thread is None and branch.begun_by is not None and branch.begun_by.path == branch.path:
+        thread = branch.begun_by.caller if isinstance(branch.begun_by.caller, int) else None
+    frame, lines = inspect.currentframe() if thread is None else sys._current_frames().get(thread), []  # noqa: SLF001
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if thread is None and module.startswith(_BELOW_HANDLER):
+            break
+        if not module.startswith(_NOT_HANDLER):
             lines.append((frame.f_code.co_qualname, frame.f_lineno))
         frame = frame.f_back
     return digest_of("site", lines)
