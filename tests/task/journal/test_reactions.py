@@ -389,3 +389,52 @@ async def test_each_item_of_a_loop_keeps_its_compensation(ff, sim, did):
 
     await (await ff.submit(book)).wait()
     assert sorted(did) == list("abc")
+
+
+CHECK_ALL = {
+    "steps": lambda task, check: task.gather(
+        *(task.step("check", check, x) for x in "abc"), return_exceptions=True
+    ),
+    "map": lambda task, check: task.map(check, list("abc"), return_exceptions=True),
+}
+
+
+@pytest.mark.parametrize("how", CHECK_ALL)
+@pytest.mark.parametrize(
+    ("ship", "shipped"),
+    [
+        (lambda task, did, item, result: task.step("ship", did.append, item), "acb"),
+        (lambda task, did, item, result: task.step("ship", did.append, result), "ACB"),
+        (lambda task, did, item, result: task.call("ship", item), "acb"),
+        (lambda task, did, item, result: with_object(task, did, item, 0), "ac"),
+        (lambda task, did, item, result: with_key(task, did, item, 0), "ac"),
+    ],
+    ids=["item", "result", "child", "object", "key"],
+)
+async def test_a_loop_over_the_successes_adds_the_new_one_or_is_held_back(
+    ff, sim, did, *, how, ship, shipped
+):
+    outage = failing(1)
+
+    def check(item):
+        if item == "b":
+            outage()
+        return item.upper()
+
+    @ff.handler(name="ship")
+    async def child(item: str):
+        did.append(item)
+
+    @ff.handler(retries=1, version=1)
+    async def order(task: Task):
+        results = await CHECK_ALL[how](task, check)
+        for item, result in zip("abc", results, strict=True):
+            if isinstance(result, str):
+                await ship(task, did, item, result)
+        if isinstance(results[1], Exception):
+            raise results[1]
+        await task.sleep(60)
+
+    run = await ff.submit(order)
+    await sim.advance(300)
+    assert ("".join(did), await run.state()) == (shipped, "completed" if len(shipped) == 3 else "waiting")

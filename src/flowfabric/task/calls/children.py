@@ -278,11 +278,14 @@ class Group:
         If the result has the wrong type, the parent execution is held back until its code changes.
         """
         try:
-            return result_of(view, self.result_type)
+            result = result_of(view, self.result_type)
         except Undecodable as error:
             self._runtime.leased.hold_back(
                 f"the result of the child {self._kind!r} does not fit its type: {error}"
             )
+        if (cleanups := self._runtime.journal.cleanups) is not None:
+            cleanups.note_values(self.journal_key, [result])
+        return result
 
     async def stored_failures(self, call: JournalCall) -> FailedChildren | None:
         """Return the child failures that were returned to an earlier run, or None if there were none.

@@ -116,7 +116,10 @@ async def run_step(
             if journal.correction is not None:
                 journal.correction.compare(journal_key, fingerprint)
             call.ended_at(entry.recorded_at, is_wait=False)
-            return journal.value_of(entry, returns)
+            value = journal.value_of(entry, returns)
+            if journal.cleanups is not None:
+                journal.cleanups.note_values(journal_key, [value])
+            return value
         require_recordable(runtime, journal_key, returns)
         call.step, call.on_cancel = function, functools.partial(_close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
@@ -148,7 +151,10 @@ async def run_step(
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)
         del value  # It may be large, and the caller gets a decoded copy.
-        return journal.value_of(entry, returns)
+        value = journal.value_of(entry, returns)
+        if journal.cleanups is not None:
+            journal.cleanups.note_values(journal_key, [value])
+        return value
 
 
 def require_recordable(runtime: Runtime, journal_key: JournalKey, returns: Any) -> None:

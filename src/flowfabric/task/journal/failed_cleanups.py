@@ -7,8 +7,10 @@ and calls of that name skip its number unless they take it:
 - A call with the same function and arguments takes it, wherever that call comes. So does a call with any
   arguments, if the retry has failed at the same point.
 - A record from after a caught failure also has a place. If its arguments do not identify it, only a call at
-  that place takes it. A call there with other arguments may be the same call or another; unless that is
-  known, the execution is held back.
+  that place takes it.
+- A call there with other arguments is a new one if it comes from another line, or differs only in taking
+  an argument or the result of a call that had failed. Otherwise it may be the same call, and the execution
+  is held back.
 
 A branch that a reaction has started has used up a number too, so such numbers do not count as part of the
 name. The same rules apply to the tries of a step.
@@ -18,11 +20,13 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.core.roles import JournalKey, shown_parts, split
+from flowfabric.core.roles import JournalKey, Role, shown_parts, split
+from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.fingerprints import value_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -30,6 +34,8 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.journal.entries import Entries
 
+VALUES_MAX: Final = 16
+"""The number of arguments up to which two calls are compared argument by argument."""
 _NUMBER: Final = re.compile(r"(?<=[/\[])\d+")
 
 
@@ -55,6 +61,7 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         function: a digest of a step's function, or 0 for any other call.
         is_exact: whether the fingerprint covers all that the call is given.
+        values: the digests of its first arguments.
         site: a digest of the lines of the handler's code that made the call.
         point: a digest of the failed calls behind the reaction and of the progress so far, or 0.
         path: the path of the branch that reacted. The call may be in a branch that this one started.
@@ -66,6 +73,7 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: int
     function: int
     is_exact: bool
+    values: tuple[int, ...]
     site: int
     point: int
     path: str
@@ -95,6 +103,10 @@ class FailedCleanups:
         self._offers: dict[str, dict[object, deque[int]]] = {}
         """By name, the marked ordinals in order, under each of the keys by which ``choose`` finds them."""
         self._taken: dict[str, set[int]] = defaultdict(set)
+        self._retried_values: set[int] = set()
+        """The digests of the arguments and results of the failed calls that this run has made again."""
+        self._assumed: dict[tuple[str, int], CleanupCall] = {}
+        """By name and function, the latest record that was taken for its position outside a loop's item."""
         for marker in markers:
             self.add(journal.value_of(marker, CleanupCall))
 
@@ -125,30 +137,35 @@ class FailedCleanups:
             if (ordinal := next(self._offered(name, key), count)) < count:
                 return self._take(name, ordinal), count
 
-        doubtful = None
+        doubtful: list[CleanupCall] = []
         for one in (self.marked[name][ordinal] for ordinal in self._offered(name, "placed")):
-            assert one.place is not None
-            if one.ordinal < count and one.function == call.function and self._is_at(one.place):
+            if one.ordinal < count and one.function == call.function and self._is_at(one):
                 if one.fingerprint == call.fingerprint:
-                    return self._take(name, one.ordinal), count
-                if doubtful is None and (one.site == call.site or one.place.release != self._release):
-                    doubtful = one
+                    return self._assume(one), count
+                doubtful += [one] if self._may_be_same(one, call) else []
         if (name, count) in journal.recorded:
             return (name, count), count + 1
         if (other := self._in_other_branch(call)) is not None:
             # The call's own number stays free, so that a re-run chooses the same.
             return self._take(other.name, other.ordinal), count + 1
-        if doubtful is None or may_repeat:
-            return (name, count), count + 1
-        assert doubtful.place is not None
-        if not (doubtful.place.is_routine or journal.repeats_failures):
+        if doubtful and not may_repeat and (_is_routine(doubtful[0]) or journal.repeats_failures):
+            return self._take(name, doubtful[0].ordinal), count
+        # If a loop has one more call that looks like the others, any of them may be the new one.
+        last = self._assumed.get((name, call.function))
+        is_extra = last is not None and last.site == call.site and self._is_at(last)
+        if (doubtful or is_extra) and not (may_repeat or journal.repeats_failures):
             journal.leased.hold_back(
-                f"an earlier attempt made the call {shown_parts(journal.full_names.get(name, name))[1]!r} "
-                "with other arguments, after a failure that has now gone, and it is unknown whether to make "
-                "it again. To make it again, give it a name that says what has changed; to keep its result, "
-                "give it the earlier arguments"
+                f"an earlier attempt went on after a failure and made the call "
+                f"{shown_parts(journal.full_names.get(name, name))[1]!r}. The failure has gone, and it is "
+                "unknown whether this use of the name is that call again. Give each use plain arguments "
+                "that stay the same, or a name of its own if it must run again"
             )
-        return self._take(name, doubtful.ordinal), count
+        return (name, count), count + 1
+
+    def note_values(self, journal_key: JournalKey, values: Iterable[Any]) -> None:
+        """Note a call's arguments or results, if the call had failed in an earlier attempt."""
+        if attachment_key(journal_key, Role.RETRY, 0) in self._journal.recorded:
+            self._retried_values.update(filter(None, map(value_digest, values)))
 
     def add(self, call: CleanupCall) -> None:
         """Add a marked call."""
@@ -162,6 +179,7 @@ class FailedCleanups:
         """Offer a name's records again, to the next try of a step."""
         self._taken.pop(name, None)
         self._offers.pop(name, None)
+        self._assumed = {key: call for key, call in self._assumed.items() if call.name != name}
 
     def _offered(self, name: str, key: object) -> Iterator[int]:
         """Return, in order, the ordinals under a key of ``_offers`` that no call has taken."""
@@ -184,12 +202,31 @@ class FailedCleanups:
             if one.place is None:
                 is_same = bool(call.fingerprint)
             else:
-                is_same = one.is_exact or (one.place.is_routine and self._is_at(one.place))
+                is_same = one.is_exact or (one.place.is_routine and self._is_at(one))
             if is_free and is_same and call.name.startswith(one.path):
                 return one
         return None
 
-    def _is_at(self, place: Place) -> bool:
+    def _may_be_same(self, marked: CleanupCall, call: CleanupCall) -> bool:
+        """Return whether a call may be a marked one whose arguments have changed."""
+        assert marked.place is not None
+        if marked.site != call.site and marked.place.release == self._release:
+            return False
+        if self._assumed or not len(marked.values) == len(call.values) < VALUES_MAX:
+            return True
+        changed = {new for old, new in zip(marked.values, call.values, strict=True) if old != new}
+        return not (changed and changed <= self._retried_values)
+
+    def _assume(self, marked: CleanupCall) -> JournalKey:
+        """Take a record that only its place and position identify."""
+        if not _is_routine(marked):
+            self._assumed[marked.name, marked.function] = marked
+        return self._take(marked.name, marked.ordinal)
+
+    def _is_at(self, marked: CleanupCall) -> bool:
+        """Return whether this run is at the place of a marked call."""
+        place = marked.place
+        assert place is not None
         has_begun = place.after is None or self._is_reached(place.after)
         return has_begun and not (place.until is not None and self._is_reached(place.until))
 
@@ -202,6 +239,10 @@ class FailedCleanups:
     def _take(self, name: str, ordinal: int) -> JournalKey:
         self._taken[name].add(ordinal)
         return name, ordinal
+
+
+def _is_routine(marked: CleanupCall) -> bool:
+    return marked.place is not None and marked.place.is_routine
 
 
 def _unnumbered(name: str) -> str:

@@ -79,6 +79,18 @@ def has_plain_arguments(function: functools.partial[Any]) -> bool:
     return False
 
 
+def values_of(arguments: Any) -> Sequence[Any]:
+    """Return the values among a step's function with its arguments, or among another call's arguments."""
+    if isinstance(arguments, functools.partial):
+        return *arguments.args, *arguments.keywords.values()
+    return arguments if isinstance(arguments, (list, tuple)) else ()
+
+
+def value_digest(value: Any) -> int:
+    """Return the digest of a single argument or result."""
+    return digest_of("value", [_text(value)])
+
+
 def _text(value: Any) -> Any:
     return str(value) if isinstance(value, PurePath) else value
 

@@ -39,9 +39,9 @@ from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.corrections import Correction
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
-from flowfabric.task.journal.failed_cleanups import CleanupCall, FailedCleanups
+from flowfabric.task.journal.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
-from flowfabric.task.journal.fingerprints import function_digest, has_plain_arguments
+from flowfabric.task.journal.fingerprints import function_digest, has_plain_arguments, value_digest, values_of
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reactions import MadeCall, call_site, reactions
 from flowfabric.task.journal.reserved_blocks import reservations_around
@@ -78,6 +78,7 @@ class Journal(Entries):
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         returned_failures: the failures that integrations have passed on, if there are any.
+        cleanups: the records that failed attempts have marked, if there are any.
         correction: the entries of earlier inputs, if the input was corrected.
     """
 
@@ -101,10 +102,10 @@ class Journal(Entries):
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
         markers = entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]
-        self._cleanups = FailedCleanups(self, markers, self.ordinals, self.release) if markers else None
+        self.cleanups = FailedCleanups(self, markers, self.ordinals, self.release) if markers else None
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
-        if self._cleanups is not None:
-            self.guard.failed_cleanups = self._cleanups.marked
+        if self.cleanups is not None:
+            self.guard.failed_cleanups = self.cleanups.marked
         self.compensations = Compensations(entries, claim)
         if claim.input_revision and claim.journal_format >= FORMAT_4 and claim.rollback is None:
             self.correction = self.guard.correction = Correction(self, entries)
@@ -223,7 +224,7 @@ class Journal(Entries):
         journal_key, count = (stored, ordinal), ordinal + 1
         if fingerprint is not None:
             error = sys.exception() or branch.exception
-            if error is not None or self._origins or self._cleanups is not None:
+            if error is not None or self._origins or self.cleanups is not None:
                 hashed = partial(fingerprint, stored, arguments)
                 journal_key, count = self._key_after_failure(
                     journal_key, hashed, arguments, branch, error, may_repeat=may_repeat
@@ -249,10 +250,12 @@ class Journal(Entries):
         *,
         may_repeat: bool,
     ) -> tuple[JournalKey, int]:
-        """Return a call's key and its name's new count, once this attempt or an earlier one has had a failure."""
+        """Return a call's key and its name's new count, once this attempt or an earlier one has failed."""
         log, count = None if branch.gate is None else self.logs.get(branch.gate), journal_key[1] + 1
         may_react = error is not None or (log is not None and log.has_failures)
-        if not (may_react or (self._cleanups is not None and self._cleanups.concerns(journal_key[0]))):
+        if not (may_react or (self.cleanups is not None and self.cleanups.concerns(journal_key[0]))):
+            if self.cleanups is not None:
+                self.cleanups.note_values(journal_key, values_of(arguments))
             return journal_key, count
         point, reacting = 0, branch
         if log is not None and may_react:
@@ -267,14 +270,16 @@ class Journal(Entries):
             fingerprint=digest,
             function=function_digest(arguments) if is_step else 0,
             is_exact=has_plain_arguments(arguments) if is_step else bool(digest),
+            values=tuple(map(value_digest, values_of(arguments)[:VALUES_MAX])),
             site=call_site(branch),
             point=point,
             path=reacting.path,
         )
-        if self._cleanups is not None:
-            journal_key, count = self._cleanups.choose(
+        if self.cleanups is not None:
+            journal_key, count = self.cleanups.choose(
                 call, is_reacting=error is not None, may_repeat=may_repeat
             )
+            self.cleanups.note_values(journal_key, values_of(arguments))
         if may_react and self.claim.journal_format >= FORMAT_4:
             call = replace(call, name=journal_key[0], ordinal=journal_key[1])
             self._made.append(MadeCall(call, branch, error, next_tick()))
@@ -285,8 +290,8 @@ class Journal(Entries):
         for name in names:
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
-            if self._cleanups is not None:
-                self._cleanups.rewind(name)
+            if self.cleanups is not None:
+                self.cleanups.rewind(name)
 
     def find(self, journal_key: JournalKey, role: Role) -> JournalEntry | None:
         """Return the current call's journal entry, or None if the call is new.
@@ -456,7 +461,7 @@ class Journal(Entries):
 
     async def _mark(self, path: str, calls: Iterable[CleanupCall]) -> None:
         """Store a marker for each of the calls below a path that has none."""
-        cleanups = self._cleanups = self._cleanups or FailedCleanups(self, (), self.ordinals, self.release)
+        cleanups = self.cleanups = self.cleanups or FailedCleanups(self, (), self.ordinals, self.release)
         writes = []
         for call in calls:
             is_inside = self.full_names.get(call.name, call.name).startswith(path)

@@ -39,7 +39,7 @@ class MadeCall(NamedTuple):
 
 
 def call_site(branch: Branch) -> int:
-    """Return a digest of the lines that a branch's frames are at. A sync handler's thread is blocked in them."""
+    """Return a digest of the lines that a branch's frames are at, in the event loop or in its thread."""
     thread = branch.caller if isinstance(branch.caller, int) else None
     if thread is None and branch.begun_by is not None and branch.begun_by.path == branch.path:
         thread = branch.begun_by.caller if isinstance(branch.begun_by.caller, int) else None

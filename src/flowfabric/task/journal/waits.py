@@ -259,7 +259,7 @@ class Waits:
         for gate in self._journal.logs:
             gate.apply_deadlines()
         timeouts = {one.timeout: None for wait in waits for one in wait.tries if one.timeout is not None}
-        # Before a deadline is applied, the store is asked, because an answer may have come while no worker ran.
+        # The store is asked before a deadline applies: an answer may have come while no worker ran.
         is_asked = not (timeouts and any(wait.is_new for wait in waits))
         for timeout in timeouts if is_asked else ():
             timeout.apply(self._run.loop.time())
