@@ -786,7 +786,7 @@ class FlowFabric(HandlerRegistry):
 
     async def _set_lane_state(self, lane: str, state: LaneState, reason: str) -> None:
         command = SetLaneStateArgs(namespace=self.namespace, lane_id=lane, state=state, reason=reason)
-        await send(self._sender(), ("lane.set_state", lane, state), command)
+        await self.engine.execute(command)
 
     def _sender(self) -> Sender:
         return Sender(lambda: self.engine, self.namespace)

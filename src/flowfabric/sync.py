@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, Unpack, overload
 from flowfabric.app import FlowFabric as AsyncFlowFabric
 from flowfabric.client.registry import HandlerRegistry
 from flowfabric.client.sync.engine import Engine, Feed
-from flowfabric.client.sync.portal import NOT_STARTED, Each, Portal, blocking_twin, journalled
+from flowfabric.client.sync.portal import NOT_STARTED, Each, Portal, blocking, blocking_twin
 from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.client.sync.schedules import Schedule
 from flowfabric.client.transactions import SyncTransaction
@@ -80,10 +80,10 @@ class FlowFabric(HandlerRegistry):
     # contain a key named `self`.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget, is_journalled=True)  # type: ignore[arg-type]
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota, is_journalled=True)
-    pause_lane = journalled(AsyncFlowFabric.pause_lane)
-    drain_lane = journalled(AsyncFlowFabric.drain_lane)
-    disable_lane = journalled(AsyncFlowFabric.disable_lane)
-    resume_lane = journalled(AsyncFlowFabric.resume_lane)
+    pause_lane = blocking(AsyncFlowFabric.pause_lane)
+    drain_lane = blocking(AsyncFlowFabric.drain_lane)
+    disable_lane = blocking(AsyncFlowFabric.disable_lane)
+    resume_lane = blocking(AsyncFlowFabric.resume_lane)
 
     if TYPE_CHECKING:
         # The type of `blocking_twin` cannot carry overloads.

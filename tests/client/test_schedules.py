@@ -408,21 +408,13 @@ SETTINGS_CALLS = [
     lambda app: app.budget("b").report({"tokens": 1}),
     lambda app: app.budget("b").release("{fp:1}:00000000-0000-4000-8000-000000000000"),
     lambda app: app.budget("b").reset(),
-    lambda app: app.budget("b").change_limits(hard={"tokens": 5}),
-    lambda app: app.budget("b").remove_overrides(),
     lambda app: app.create_quota("q", max_concurrent=1),
-    lambda app: app.quota("q").change_limits(max_concurrent=2),
-    lambda app: app.quota("q").remove_overrides(),
-    lambda app: app.pause_lane("other"),
-    lambda app: app.drain_lane("other"),
-    lambda app: app.disable_lane("other"),
-    lambda app: app.resume_lane("other"),
     lambda app: app.create_schedule("s", Every(HOUR), "sweep"),
     lambda app: app.schedule("s").delete(),
 ]
 
 
-async def test_a_rerun_repeats_no_change_of_a_schedule_budget_quota_or_lane(ff, sim):
+async def test_a_rerun_repeats_no_creation_and_no_change_of_usage(ff, sim):
     results = []
 
     @ff.handler
@@ -435,18 +427,15 @@ async def test_a_rerun_repeats_no_change_of_a_schedule_budget_quota_or_lane(ff, 
     await ff.budget("b").report({"tokens": 7})
     await ff.budget("b").change_limits(hard={"tokens": 50})
     await ff.quota("q").change_limits(max_concurrent=9)
-    await ff.drain_lane("other")
     await sim.crash()
     await run.result()
     status = await ff.budget("b").status()
     assert (status.usage, status.hard_limits) == ({"tokens": 7}, {"tokens": 50})
     assert ((await ff.quota("q").limits()).max_concurrent, await ff.schedules()) == (9, [])
     assert results[1:] == results[:1]
-    with pytest.raises(errors.LaneClosed):
-        await ff.submit("sweep", lane="other")
 
 
-def test_a_plain_handler_journals_its_changes_of_schedules_budgets_quotas_and_lanes():
+def test_a_plain_handler_journals_its_creations_and_its_changes_of_usage():
     ff = sync.FlowFabric()
 
     @ff.handler
@@ -460,10 +449,54 @@ def test_a_plain_handler_journals_its_changes_of_schedules_budgets_quotas_and_la
         sim.settle()
         ff.budget("b").report({"tokens": 7})
         ff.quota("q").change_limits(max_concurrent=9)
-        ff.drain_lane("other")
         sim.crash()
         run.result()
         assert (ff.budget("b").status().usage, ff.quota("q").limits().max_concurrent) == ({"tokens": 7}, 9)
         assert ff.schedules() == []
+
+
+def test_a_retry_sets_a_lane_and_limits_again_after_a_cleanup_has_restored_them():
+    ff, seen = sync.FlowFabric(), []
+
+    def migrate():
         with pytest.raises(errors.LaneClosed):
             ff.submit("sweep", lane="other")
+        seen.append((ff.budget("b").status().hard_limits["tokens"], ff.quota("q").limits().max_concurrent))
+        if len(seen) == 1:
+            raise OSError("busy")
+
+    @ff.handler(retries=1)
+    def maintain(task) -> None:
+        ff.drain_lane("other")
+        ff.budget("b").change_limits(hard={"tokens": 2})
+        ff.quota("q").change_limits(max_concurrent=2)
+        try:
+            task.step("migrate", migrate)
+        finally:
+            ff.resume_lane("other")
+            ff.budget("b").remove_overrides()
+            ff.quota("q").remove_overrides()
+
+    with simulate(ff, now=START):
+        ff.create_budget("b", hard={"tokens": 1})
+        ff.create_quota("q", max_concurrent=1)
+        ff.submit(maintain).result()
+        assert seen == [(2, 2), (2, 2)]
+        assert ff.budget("b").status().hard_limits == {"tokens": 1}
+
+
+async def test_a_limit_is_restored_although_a_rerun_skips_the_call_that_raised_it(ff, sim):
+    budget = await ff.create_budget("b", hard={"tokens": 1})
+
+    @ff.handler
+    async def borrow(task: Task) -> None:
+        if (await budget.status()).hard_limits["tokens"] < 2:
+            await budget.change_limits(hard={"tokens": 2})
+        await task.sleep(HOUR)
+        await budget.change_limits(hard={"tokens": 1})
+
+    run = await ff.submit(borrow)
+    await sim.settle()
+    await sim.crash()
+    await run.result()
+    assert (await budget.status()).hard_limits == {"tokens": 1}

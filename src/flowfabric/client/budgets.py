@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
 from flowfabric import errors
-from flowfabric.client.run_calls import Sender, journalled, send
+from flowfabric.client.run_calls import Sender, send
 from flowfabric.contracts.budgets import (
     BudgetStatus,
     ChangeBudgetLimitsArgs,
@@ -48,7 +48,7 @@ W = TypeVar("W", bound=StrEnum)
 class Budget:
     """A handle to a budget, by name or id. Creating the handle does not query the store.
 
-    In a handler, the calls that change the budget are journalled, like the calls of a ``Run``.
+    In a handler, ``report``, ``release`` and ``reset`` are journalled, like the calls of a ``Run``.
 
     Attributes:
         name: the name or id that the handle was created with.
@@ -61,7 +61,8 @@ class Budget:
         self.budget_id = budget_id_of(namespace, name)
         self._engine = engine
         self._namespace = namespace
-        self._sender = _sender_of(engine, namespace)
+        # The journalled calls only execute commands, which any entry point can do.
+        self._sender = Sender(lambda: cast("AnyEngine", engine), namespace)
 
     def __repr__(self) -> str:
         return f"<Budget {self.name!r} in {self._namespace!r}>"
@@ -112,12 +113,8 @@ class Budget:
             BudgetNotFound: the budget does not exist.
         """
         hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
-
-        async def change(sender: Sender) -> None:
-            current = await sender.execute(GetBudgetStatusArgs(budget_id=self.budget_id))
-            await sender.execute(limits_change(current, hard, soft, reason))
-
-        await journalled(self._sender, ("budget.change_limits", self.name), change, None, (hard, soft))
+        change = limits_change(await self.status(), hard, soft, reason)
+        await self._engine.execute(change, namespace=self._namespace)
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared limits, and return the removed overrides.
@@ -131,7 +128,7 @@ class Budget:
             InvalidInput: a setting is unknown.
         """
         command = RemoveBudgetOverridesArgs(budget_id=self.budget_id, settings=settings, reason=reason)
-        return (await send(self._sender, ("budget.remove_overrides", self.name), command)).removed
+        return (await self._engine.execute(command, namespace=self._namespace)).removed
 
 
 def budget_creation(
@@ -185,11 +182,6 @@ def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: s
     )
 
 
-def _sender_of(engine: EntryPoint, namespace: str) -> Sender:
-    # These calls only execute commands, which any entry point can do.
-    return Sender(lambda: cast("AnyEngine", engine), namespace)
-
-
 def _parse_choice(choices: type[W], field: str, word: str) -> W:
     if word not in tuple(choices):
         raise errors.InvalidInput(field=field, value=repr(word), rule=f"one of {', '.join(choices)}")
@@ -201,10 +193,7 @@ def _limits(dimensions: tuple[str, ...], limits: Amounts) -> tuple[int, ...]:
 
 
 class Quota:
-    """A handle to a quota policy, by name or id. Creating the handle does not query the store.
-
-    In a handler, the calls that change the policy are journalled, like the calls of a ``Run``.
-    """
+    """A handle to a quota policy, by name or id. Creating the handle does not query the store."""
 
     def __init__(self, engine: EntryPoint, namespace: str, name: str) -> None:
         require(name, str, "name", "the name or id of a quota policy")
@@ -212,7 +201,6 @@ class Quota:
         self.quota_policy_id = quota_policy_id_of(namespace, name)
         self._engine = engine
         self._namespace = namespace
-        self._sender = _sender_of(engine, namespace)
 
     def __repr__(self) -> str:
         return f"<Quota {self.name!r} in {self._namespace!r}>"
@@ -260,7 +248,7 @@ class Quota:
             max_concurrent=max_concurrent,
             reason=reason,
         )
-        await send(self._sender, ("quota.change_limits", self.name), command)
+        await self._engine.execute(command, namespace=self._namespace)
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared limits, and return the removed overrides.
@@ -277,7 +265,7 @@ class Quota:
         command = RemoveQuotaOverridesArgs(
             quota_policy_id=self.quota_policy_id, settings=settings, reason=reason
         )
-        return (await send(self._sender, ("quota.remove_overrides", self.name), command)).removed
+        return (await self._engine.execute(command, namespace=self._namespace)).removed
 
     async def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
         """Return the busiest quota keys, each with its numbers of running and waiting executions."""

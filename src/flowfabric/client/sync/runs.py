@@ -170,8 +170,8 @@ class Budget(Twin[AsyncBudget]):
     report = journalled(AsyncBudget.report)
     release = journalled(AsyncBudget.release)
     reset = journalled(AsyncBudget.reset)
-    change_limits = journalled(AsyncBudget.change_limits)
-    remove_overrides = journalled(AsyncBudget.remove_overrides)
+    change_limits = blocking(AsyncBudget.change_limits)
+    remove_overrides = blocking(AsyncBudget.remove_overrides)
 
 
 class Quota(Twin[AsyncQuota]):
@@ -183,6 +183,6 @@ class Quota(Twin[AsyncQuota]):
         self.quota_policy_id = quota.quota_policy_id
 
     limits = blocking(AsyncQuota.limits)
-    change_limits = journalled(AsyncQuota.change_limits)
-    remove_overrides = journalled(AsyncQuota.remove_overrides)
+    change_limits = blocking(AsyncQuota.change_limits)
+    remove_overrides = blocking(AsyncQuota.remove_overrides)
     busiest_keys = blocking(AsyncQuota.busiest_keys)
