@@ -7,6 +7,7 @@ import pytest
 
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts import Family, TailEventsArgs
+from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import TriggerScheduleArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_all
@@ -500,3 +501,16 @@ async def test_a_limit_is_restored_although_a_rerun_skips_the_call_that_raised_i
     await sim.crash()
     await run.result()
     assert (await budget.status()).hard_limits == {"tokens": 1}
+
+
+@pytest.mark.parametrize("in_policy", [0, 3])
+@pytest.mark.parametrize("in_handler", [0, 7])
+async def test_with_a_policy_a_run_has_the_priority_of_a_direct_submission(ff, sim, in_policy, in_handler):
+    old, new = sweeper(priority=1), sweeper(priority=in_handler)
+    policy = ExecutionPolicy(priority=in_policy)
+    await sim.deploy(old)
+    await old.create_schedule("s", Every(HOUR), "sweep", policy=policy)
+    await sim.deploy(new)
+    runs = [await new.schedule("s").trigger(), await new.submit("sweep", policy=policy)]
+    stored = await load_all(sim.engine.store, Execution, [run.execution_id for run in runs])
+    assert [one.priority for one in stored] == [in_handler or in_policy] * 2

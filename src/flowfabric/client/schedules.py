@@ -291,10 +291,13 @@ def _inherited(options: SubmitOptions) -> tuple[str, ...]:
         "quota_policy_id": options.get("quota") or None,
         "on_failure": options.get("on_failure"),
     }
+    # A policy's own priority does not count: as in any submission, it applies only if the handler has none.
+    policy = options.get("policy")
+    in_policy = {name for name in SUBMISSION_TIME_FIELDS if getattr(policy, name, None) is not None}
     return tuple(
         name
         for name in ("lane_id", "priority", *SUBMISSION_TIME_FIELDS)
-        if given.get(name) is None and getattr(options.get("policy"), name, None) is None
+        if given.get(name) is None and name not in in_policy
     )
 
 
