@@ -514,3 +514,41 @@ async def test_with_a_policy_a_run_has_the_priority_of_a_direct_submission(ff, s
     runs = [await new.schedule("s").trigger(), await new.submit("sweep", policy=policy)]
     stored = await load_all(sim.engine.store, Execution, [run.execution_id for run in runs])
     assert [one.priority for one in stored] == [in_handler or in_policy] * 2
+
+
+KEYS = [
+    ({}, [None, []]),
+    ({"quota": "q", "lock": "fixed"}, ["fixed", []]),
+    ({"quota": "q", "lock": lambda tenant: tenant, "quota_key": lambda tenant: tenant}, ["acme", ["acme"]]),
+]
+
+
+def keyed(options):
+    app = FlowFabric()
+
+    @app.handler(**options)
+    async def sweep(task: Task, tenant: str) -> list:
+        return [task.lock, [one.key for one in await app.quota("q").busiest_keys()]]
+
+    return app
+
+
+@on("memory", "http")
+@pytest.mark.parametrize("before", [options for options, _ in KEYS] + [None])
+@pytest.mark.parametrize(("after", "expected"), KEYS)
+async def test_a_lock_and_a_quota_key_follow_the_handler_without_a_conflict(ff, sim, before, after, expected):
+    await ff.create_quota("q", max_concurrent=1)
+    for app in (FlowFabric() if before is None else keyed(before), keyed(after)):
+        await sim.deploy(app)
+        schedule = await app.create_schedule("s", Every(HOUR), "sweep", "acme")
+    assert await (await schedule.trigger()).result() == expected
+
+
+async def test_a_given_quota_key_stays_and_is_part_of_the_definition(ff, sim):
+    await ff.create_quota("q", max_concurrent=1)
+    for options, _ in KEYS[1:]:
+        await sim.deploy(app := keyed(options))
+        schedule = await app.create_schedule("s", Every(HOUR), "sweep", "acme", quota_key="own")
+        assert (await (await schedule.trigger()).result())[1] == ["own"]
+    with pytest.raises(errors.ScheduleConflict):
+        await app.create_schedule("s", Every(HOUR), "sweep", "acme")

@@ -153,6 +153,7 @@ def _declaration_of(creation: Creation) -> Declaration:
         submission=creation.submission,
         delay_ms=creation.delay_ms,
         inherited=creation.inherited,
+        has_lock_function=creation.has_lock_function,
         by_handler=False,
     )
 

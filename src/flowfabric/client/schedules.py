@@ -279,6 +279,7 @@ async def schedule_creation(
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
         inherited=_inherited(options),
+        has_lock_function=not isinstance(handler, str) and not isinstance(handler.lock, (str, type(None))),
     )
 
 
@@ -287,6 +288,7 @@ def _inherited(options: SubmitOptions) -> tuple[str, ...]:
     given = {
         "lane_id": options.get("lane") or None,
         "priority": options.get("priority"),
+        "quota_key": options.get("quota_key"),
         "budget_ids": options.get("budgets"),
         "quota_policy_id": options.get("quota") or None,
         "on_failure": options.get("on_failure"),
@@ -296,7 +298,7 @@ def _inherited(options: SubmitOptions) -> tuple[str, ...]:
     in_policy = {name for name in SUBMISSION_TIME_FIELDS if getattr(policy, name, None) is not None}
     return tuple(
         name
-        for name in ("lane_id", "priority", *SUBMISSION_TIME_FIELDS)
+        for name in ("lane_id", "priority", "quota_key", *SUBMISSION_TIME_FIELDS)
         if given.get(name) is None and name not in in_policy
     )
 

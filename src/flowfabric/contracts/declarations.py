@@ -49,6 +49,8 @@ class HandlerDeclaration(Value):
     """Whether the handler's lock is a function of its input."""
     arguments_schema: JsonText = ""
     """The schema of a call with arguments by name, if ``input_schema`` describes only the first of them."""
+    computes_quota_key: bool = False
+    """Whether the handler has a function that computes the quota key from its input."""
 
 
 class DeclarationPublished(Value):

@@ -204,8 +204,10 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
     inherited: _Inherited = ()
     """The parts of ``submission`` that were not given, and so follow the handler's current declaration.
 
-    These are ``lane_id``, ``priority``, and names of the policy's fields.
+    These are ``lane_id``, ``priority``, ``quota_key``, and names of the policy's fields.
     """
+    has_lock_function: bool = False
+    """Whether the handler computes its lock from the input, so that no declaration can supply that lock."""
     existing_only: bool = False
     """If true, create nothing, and only check that an identical schedule exists.
 
@@ -236,6 +238,8 @@ class DeclareScheduleArgs(Command[ScheduleUpdated]):
     delay_ms: DurationMs = 0
     inherited: _Inherited = ()
     """See ``CreateScheduleArgs.inherited``."""
+    has_lock_function: bool = False
+    """See ``CreateScheduleArgs.has_lock_function``."""
     declarer: Declarer = Declarer()
     existing_only: bool = False
     """If true, do not create or change the schedule.

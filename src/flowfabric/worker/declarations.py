@@ -158,6 +158,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         carried_tags=carried_tags,
         arguments_schema=_arguments_schema(handler.parameters) if has_further_arguments else "",
         computes_lock=not isinstance(handler.lock, (str, type(None))),
+        computes_quota_key=handler.quota_key is not None,
     )
 
 

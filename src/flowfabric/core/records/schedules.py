@@ -118,6 +118,8 @@ class ScheduleTemplate(Record):
     Their stored values apply only while the kind has no declaration. Empty in store formats 1 to 3, and for a
     handler's own schedule, which its workers keep current.
     """
+    has_lock_function: bool = False
+    """Whether the handler computed its lock from the input when the template was made."""
 
     @property
     def identity(self) -> str:

@@ -297,6 +297,7 @@ def _template(
         submission=submission,
         delay_ms=args.delay_ms,
         inherited=args.inherited,
+        has_lock_function=args.has_lock_function,
     )
 
 
@@ -317,15 +318,14 @@ def _is_repeated(
         # An earlier release stored the template, without the values of carried variables.
         tags = {tag: value for tag, value in submission.tags.items() if tag not in submission.carried_tags}
         template = _template(args, replace(submission, tags=tags))
-    return _is_declared_as(work, schedule, values, replace(template, inherited=stored.inherited))
+    template = replace(template, inherited=stored.inherited, has_lock_function=stored.has_lock_function)
+    return _is_declared_as(work, schedule, values, template)
 
 
 def _as_given(template: ScheduleTemplate) -> ScheduleTemplate:
     """Return a template without the values that its creator took from the handler."""
     submission = replace(given_submission(template), declared_parts=())
-    if submission.is_handler_lock:
-        submission = replace(submission, lock=None, is_handler_lock=False)
-    return replace(template, submission=submission)
+    return replace(template, submission=submission, has_lock_function=False)
 
 
 def _is_declared_as(

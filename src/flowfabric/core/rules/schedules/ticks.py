@@ -267,9 +267,13 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
     if declarations and template.inherited:
         submission = given_submission(template)
-        # A lock that the handler computes from the input cannot be taken from its declaration.
-        if submission.is_handler_lock and not declarations[0].computes_lock:
-            submission = replace(submission, lock=None, is_handler_lock=False)
+        # A declaration cannot supply what the handler computes from the input. The creator's result is used
+        # if there is one; otherwise the worker computes it.
+        stored = template.submission
+        if template.has_lock_function and declarations[0].computes_lock:
+            submission = replace(submission, lock=stored.lock, is_handler_lock=stored.is_handler_lock)
+        if declarations[0].computes_quota_key:
+            submission = replace(submission, quota_key=stored.quota_key)
     submission = replace(
         submission,
         execution_id=run.execution_id,
@@ -281,6 +285,9 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     # policies from the schedule's own namespace.
     require_budgets_and_quota(work, submission.policy, schedule.namespace)
     create_execution(work, submission)
+    if "quota_key" in template.inherited and submission.quota_key is None:
+        execution = work.edit(work.execution(run.execution_id))
+        execution.has_stale_quota_key = execution.quota_id is not None
     schedule.lane_id = submission.lane_id
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run
@@ -348,6 +355,10 @@ def given_submission(template: ScheduleTemplate) -> CreateExecutionArgs:
         submission, parts = replace(submission, lane_id=DEFAULT_LANE), parts | {DeclaredPart.LANE}
     if "priority" in template.inherited:
         submission, parts = replace(submission, priority=0), parts | {DeclaredPart.PRIORITY}
+    if "quota_key" in template.inherited:
+        submission = replace(submission, quota_key=None)
+    if submission.is_handler_lock:
+        submission = replace(submission, lock=None, is_handler_lock=False)
     unset = {name: None for name in SUBMISSION_TIME_FIELDS if name in template.inherited}
     policy = replace(submission.policy or ExecutionPolicy(), **unset)
     return replace(
