@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts import Family, TailEventsArgs
-from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 from flowfabric.contracts.schedules import TriggerScheduleArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_all
@@ -552,3 +552,52 @@ async def test_a_given_quota_key_stays_and_is_part_of_the_definition(ff, sim):
         assert (await (await schedule.trigger()).result())[1] == ["own"]
     with pytest.raises(errors.ScheduleConflict):
         await app.create_schedule("s", Every(HOUR), "sweep", "acme")
+
+
+async def replay_two_runs(ff, sim, overlap, **options):
+    """Replay the runs of hours 4 and 8 at 12.25, while the run of hour 12 is open. Each takes an hour."""
+    schedule = await ff.create_schedule("s", Every(4 * HOUR, overlap=overlap), "sweep", 1, **options)
+    await sim.advance(12.25 * HOUR)
+    runs = sorted([one async for one in ff.runs(state="completed")], key=lambda one: one.execution_id)
+    for run in runs:
+        await run.replay()
+    return schedule, runs
+
+
+@everywhere
+@pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
+async def test_replays_take_turns_unless_the_schedule_allows_overlap(ff, sim, begun, overlap):
+    policy = ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=5_400_000))
+    await replay_two_runs(ff, sim, overlap, policy=policy)
+    await sim.advance(5 * HOUR)
+    replays = [(4, 12.25), (8, 12.25)] if overlap == "allow" else [(4, 13), (8, 14)]
+    assert sorted(begun[3:]) == [*replays, (16, 16)]
+    assert await ff.runs(state="completed").count() == 4
+
+
+@pytest.mark.parametrize(
+    ("overlap", "expected"),
+    [("skip", [(8, 14)]), ("queue", [(8, 14), (13.5, 15)]), ("cancel", [(8, 13.5), (13.5, 14.5)])],
+)
+async def test_a_replay_is_the_previous_run_for_the_next_time(ff, sim, begun, overlap, expected):
+    schedule, _ = await replay_two_runs(ff, sim, overlap, lock="a")
+    await schedule.change(Cron(f"{START + 13.5 * HOUR:%M %H} * * *"))
+    await sim.advance(5 * HOUR)
+    assert begun[3:] == [(4, 13), *expected]
+
+
+@pytest.mark.parametrize("action", ["pause", "delete"])
+async def test_waiting_replays_outlast_the_schedule_and_a_cancelled_replay(ff, sim, begun, action):
+    schedule, runs = await replay_two_runs(ff, sim, "skip")
+    await getattr(schedule, action)()
+    assert await runs[0].state() == "rate_limited"
+    await runs[0].cancel()
+    await sim.advance(5 * HOUR)
+    assert begun[3:] == [(8, 13)]
+
+
+async def test_a_replay_beyond_the_waiting_limit_is_refused(ff, sim, begun, monkeypatch):
+    monkeypatch.setattr("flowfabric.core.rules.schedules.replays.WAITING_REPLAYS_MAX", 1)
+    with pytest.raises(errors.ReplayNotAllowed, match="may not overlap"):
+        await replay_two_runs(ff, sim, "skip")
+    assert await ff.runs(state="completed").count() == 1

@@ -216,6 +216,7 @@ SITUATIONS = {
     "many children": blocked(BlockerKind.CHILDREN, after=3 * HOUR, child_groups=children(2_000, b"\x03")),
     "children, without a record": blocked(BlockerKind.CHILDREN),
     "other runs": blocked(BlockerKind.CHILDREN, awaited_executions=(OTHER, THIRD, OTHER, THIRD)),
+    "other runs of its schedule": blocked(BlockerKind.SIBLINGS, tags={"flowfabric.schedule": "nightly"}),
     "earlier siblings": blocked(BlockerKind.SIBLINGS, "10 of these 200 children run at a time"),
     "an upstream": upstreams(1, OTHER),
     "one of two upstreams": upstreams(1, OTHER, THIRD),

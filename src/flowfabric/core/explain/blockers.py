@@ -48,6 +48,9 @@ def explain_blocked(facts: Facts, blocker: Blocker) -> Reason:
             return explain_upstreams(facts)
         case BlockerKind.CHILDREN:
             return explain_other_executions(facts, blocker, details)
+        case BlockerKind.SIBLINGS if execution.parent_id is None and execution.schedule is not None:
+            sentence = f"Waiting for other runs of the schedule {execution.schedule!r} to end."
+            reason = Reason(WaitingReason.SIBLINGS_FIRST, sentence, _WAIT)
         case BlockerKind.SIBLINGS:
             reason = Reason(
                 WaitingReason.SIBLINGS_FIRST,

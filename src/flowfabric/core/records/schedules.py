@@ -59,6 +59,8 @@ class Schedule(Record):
     """The time at which the schedule next needs to be processed."""
     queue: RunQueue = RunQueue()
     backfill: RunQueue = RunQueue()
+    waiting_replays: tuple[str, ...] = ()
+    """The replayed runs that wait for ``queue.running`` to end, in order. They precede the queued times."""
     served: tuple[tuple[int, int], ...] = ()
     """The ranges that have run under an unknown timing, so that every time in them counts as having run.
 

@@ -22,6 +22,7 @@ from flowfabric.core.rules.corrections import (
 from flowfabric.core.rules.flows.joins import reopen_join
 from flowfabric.core.rules.originals import refuse_replay_without_original
 from flowfabric.core.rules.rollback.compensations import has_compensating_children
+from flowfabric.core.rules.schedules.replays import queue_in_schedule
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, relied_revision
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker, reopen_execution
@@ -87,6 +88,7 @@ def replay(
         reopen_join(work, execution)
     _correct(work, execution, args, submission)
     reopen_execution(work, execution, keep_journal=args.keep_journal)
+    queue_in_schedule(work, execution)
     if execution.rollback is None:
         reopen_published(work, execution)
     log_action(

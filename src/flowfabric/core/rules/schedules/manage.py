@@ -166,9 +166,11 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
         return UNCHANGED
     queue, backfill = (RunQueue((), still_running(work, one)) for one in (schedule.queue, schedule.backfill))
     if queue.running or backfill.running:
-        work.add(
-            Schedule(namespace=args.namespace, name=args.name, ended=True, queue=queue, backfill=backfill)
+        deleted = Schedule(
+            namespace=args.namespace, name=args.name, ended=True, queue=queue, backfill=backfill
         )
+        deleted.waiting_replays = schedule.waiting_replays
+        work.add(deleted)
     else:
         work.remove(schedule)
     if (template := work.read(ScheduleTemplate, schedule.identity)) is not None:

@@ -137,6 +137,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
         return
     if timing.overlap is Overlap.CANCEL:
         waiting = _cancel_previous(work, schedule, running)
+        running = still_running(work, schedule.queue)  # The cancellation may have started a waiting replay.
     if catches_up_all and late:
         schedule.caught_up_to = times[late - 1]
     waiting += new

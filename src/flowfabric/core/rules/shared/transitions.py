@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.contracts.schedules import Overlap
 from flowfabric.contracts.states import (
     AttemptLifecycle,
     BlockingReason,
@@ -153,6 +154,9 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
     """
     name = execution.schedule
     schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
+    if schedule is not None and schedule.waiting_replays:
+        schedule = work.edit(schedule)
+        _start_next_replay(work, schedule, execution.execution_id)
     if schedule is not None and schedule.is_deleted:
         others = {*schedule.queue.running, *schedule.backfill.running} - {execution.execution_id}
         if all(other is None or is_terminal(other) for other in work.read_all(Execution, sorted(others))):
@@ -162,6 +166,29 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
         for queue in (schedule.queue, schedule.backfill)
     ):
         work.edit(schedule).due_at = work.now
+
+
+def _start_next_replay(work: Work, schedule: Schedule, ended_id: str) -> None:
+    """Unblock the first waiting replay if no other run is open. ``schedule`` must be an editable copy."""
+    schedule.waiting_replays = tuple(one for one in schedule.waiting_replays if one != ended_id)
+    if schedule.timing.overlap is not Overlap.ALLOW and any(
+        other is not None and not is_terminal(other)
+        for other in work.read_all(Execution, schedule.queue.running)
+    ):
+        return
+    while schedule.waiting_replays:
+        replay = work.read(Execution, schedule.waiting_replays[0])
+        schedule.waiting_replays = schedule.waiting_replays[1:]
+        if replay is not None and not is_terminal(replay):
+            schedule.queue = replace(schedule.queue, running=(replay.execution_id,))
+            # A cancellation may have unblocked it already, for its rollback.
+            if any(blocker.kind is BlockerKind.SIBLINGS for blocker in replay.blockers):
+                replay = work.edit(replay)
+                remove_blocker(replay, BlockerKind.SIBLINGS)
+                mark_transition(work, replay)
+                if replay.rollback is None:
+                    replay.deadline_at = renewed_deadline(replay, work.now)
+            return
 
 
 def cancel_children(
