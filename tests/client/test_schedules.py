@@ -2,10 +2,12 @@
 
 import asyncio
 from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
+from flowfabric.codec import Encrypt
 from flowfabric.contracts import Family, TailEventsArgs
 from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 from flowfabric.contracts.schedules import TriggerScheduleArgs
@@ -601,3 +603,22 @@ async def test_a_replay_beyond_the_waiting_limit_is_refused(ff, sim, begun, monk
     with pytest.raises(errors.ReplayNotAllowed, match="may not overlap"):
         await replay_two_runs(ff, sim, "skip")
     assert await ff.runs(state="completed").count() == 1
+
+
+@pytest.mark.parametrize("codec", [None, Encrypt({"one": bytes(32)})])
+async def test_the_order_of_a_set_is_no_conflict_but_another_item_or_zone_is(codec):
+    ff = FlowFabric(codec=codec)
+
+    @ff.handler
+    async def sweep(numbers: set[int], since: datetime) -> None: ...
+
+    paris, berlin = (START.astimezone(ZoneInfo(f"Europe/{city}")) for city in ("Paris", "Berlin"))
+    first, second = (set(numbers) for numbers in ([0, 8], [8, 0]))
+    assert list(first) != list(second)
+    async with simulate(ff):
+        for numbers in (first, second):
+            await ff.create_schedule("s", Every(HOUR), sweep.bind(numbers, paris))
+        # The digest in a coded input's header ignores time zones.
+        for other in [sweep.bind({0, 16}, paris)] + [sweep.bind(first, berlin)] * (codec is None):
+            with pytest.raises(errors.ScheduleConflict):
+                await ff.create_schedule("s", Every(HOUR), other)

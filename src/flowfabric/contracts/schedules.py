@@ -198,7 +198,10 @@ class CreateScheduleArgs(Command[ScheduleUpdated]):
     name: Name
     timing: ScheduleTiming
     submission: CreateExecutionArgs
-    """The template for each submitted execution. The schedule sets its id and namespace."""
+    """The template for each submitted execution. The schedule sets its id and namespace.
+
+    Its ``call_digests`` are optional, and are compared only with those of the stored template.
+    """
     delay_ms: DurationMs = 0
     """The delay between each execution's submission and the time when it may be claimed."""
     inherited: _Inherited = ()

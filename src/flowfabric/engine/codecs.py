@@ -41,6 +41,7 @@ from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.locks import LockInfo
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionResultArgs
 from flowfabric.contracts.runs import RunView
+from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
 from flowfabric.contracts.steps import RecordedStep
 from flowfabric.core.call_digests import submitted_digests
@@ -255,6 +256,9 @@ class Codecs:
             given = _without_reason(given)
         if type(command) is SubmitFlowArgs:
             given = replace(given, executions=[await self._with_digests(one) for one in given.executions])
+        elif type(command) in (CreateScheduleArgs, DeclareScheduleArgs):
+            if given.submission is not None and given.submission.call_digests:
+                given = replace(given, submission=await self._with_digests(given.submission))
         elif type(command) is CreateExecutionArgs and given.idempotency_key:
             given = await self._with_digests(given)
         if (field := _LISTED.get(type(command))) is not None:

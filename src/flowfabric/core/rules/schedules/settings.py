@@ -311,7 +311,7 @@ def _is_repeated(
     """Return whether a request repeats the schedule's definition, whatever the handler's options are."""
     stored, template = template_of(work, schedule), _template(args, submission)
     if stored.inherited and stored.inherited == template.inherited:
-        is_same = _comparable(_as_given(stored)) == _comparable(_as_given(template))
+        is_same = _is_same(_as_given(stored), _as_given(template))
         if is_same and _settings_of(schedule).declared == values:
             return True
     if not stored.inherited:
@@ -342,8 +342,17 @@ def _is_declared_as(
     forms = [submission, unmarked]
     forms += [replace(form, input_name="", has_computed_lock=False) for form in forms]
     templates = [replace(template, submission=form) for form in forms]
-    stored = _comparable(template_of(work, schedule))
-    return _settings_of(schedule).declared == values and stored in map(_comparable, templates)
+    stored = template_of(work, schedule)
+    return _settings_of(schedule).declared == values and any(_is_same(stored, one) for one in templates)
+
+
+def _is_same(stored: ScheduleTemplate, template: ScheduleTemplate) -> bool:
+    """Return whether two templates are equal. Inputs with equal digests differ only in the order of sets."""
+    old, new = stored.submission, template.submission
+    if old.call_digests and old.call_digests == new.call_digests:
+        new = replace(new, input_payload=old.input_payload, payload_encoding=old.payload_encoding)
+    new = replace(new, call_digests=old.call_digests)
+    return _comparable(stored) == _comparable(replace(template, submission=new))
 
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:

@@ -279,6 +279,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
         submission,
         execution_id=run.execution_id,
         tags=tags,
+        call_digests=(),
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
     submission = with_declaration(work, as_scheduled(submission))
