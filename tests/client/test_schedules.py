@@ -2,11 +2,14 @@
 
 import asyncio
 from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from flowfabric import Cron, Every, FlowFabric, Task, errors, sync
+from flowfabric.codec import Encrypt
 from flowfabric.contracts import Family, TailEventsArgs
+from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 from flowfabric.contracts.schedules import TriggerScheduleArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_all
@@ -408,21 +411,13 @@ SETTINGS_CALLS = [
     lambda app: app.budget("b").report({"tokens": 1}),
     lambda app: app.budget("b").release("{fp:1}:00000000-0000-4000-8000-000000000000"),
     lambda app: app.budget("b").reset(),
-    lambda app: app.budget("b").change_limits(hard={"tokens": 5}),
-    lambda app: app.budget("b").remove_overrides(),
     lambda app: app.create_quota("q", max_concurrent=1),
-    lambda app: app.quota("q").change_limits(max_concurrent=2),
-    lambda app: app.quota("q").remove_overrides(),
-    lambda app: app.pause_lane("other"),
-    lambda app: app.drain_lane("other"),
-    lambda app: app.disable_lane("other"),
-    lambda app: app.resume_lane("other"),
     lambda app: app.create_schedule("s", Every(HOUR), "sweep"),
     lambda app: app.schedule("s").delete(),
 ]
 
 
-async def test_a_rerun_repeats_no_change_of_a_schedule_budget_quota_or_lane(ff, sim):
+async def test_a_rerun_repeats_no_creation_and_no_change_of_usage(ff, sim):
     results = []
 
     @ff.handler
@@ -435,18 +430,15 @@ async def test_a_rerun_repeats_no_change_of_a_schedule_budget_quota_or_lane(ff, 
     await ff.budget("b").report({"tokens": 7})
     await ff.budget("b").change_limits(hard={"tokens": 50})
     await ff.quota("q").change_limits(max_concurrent=9)
-    await ff.drain_lane("other")
     await sim.crash()
     await run.result()
     status = await ff.budget("b").status()
     assert (status.usage, status.hard_limits) == ({"tokens": 7}, {"tokens": 50})
     assert ((await ff.quota("q").limits()).max_concurrent, await ff.schedules()) == (9, [])
     assert results[1:] == results[:1]
-    with pytest.raises(errors.LaneClosed):
-        await ff.submit("sweep", lane="other")
 
 
-def test_a_plain_handler_journals_its_changes_of_schedules_budgets_quotas_and_lanes():
+def test_a_plain_handler_journals_its_creations_and_its_changes_of_usage():
     ff = sync.FlowFabric()
 
     @ff.handler
@@ -460,10 +452,173 @@ def test_a_plain_handler_journals_its_changes_of_schedules_budgets_quotas_and_la
         sim.settle()
         ff.budget("b").report({"tokens": 7})
         ff.quota("q").change_limits(max_concurrent=9)
-        ff.drain_lane("other")
         sim.crash()
         run.result()
         assert (ff.budget("b").status().usage, ff.quota("q").limits().max_concurrent) == ({"tokens": 7}, 9)
         assert ff.schedules() == []
+
+
+def test_a_retry_sets_a_lane_and_limits_again_after_a_cleanup_has_restored_them():
+    ff, seen = sync.FlowFabric(), []
+
+    def migrate():
         with pytest.raises(errors.LaneClosed):
             ff.submit("sweep", lane="other")
+        seen.append((ff.budget("b").status().hard_limits["tokens"], ff.quota("q").limits().max_concurrent))
+        if len(seen) == 1:
+            raise OSError("busy")
+
+    @ff.handler(retries=1)
+    def maintain(task) -> None:
+        ff.drain_lane("other")
+        ff.budget("b").change_limits(hard={"tokens": 2})
+        ff.quota("q").change_limits(max_concurrent=2)
+        try:
+            task.step("migrate", migrate)
+        finally:
+            ff.resume_lane("other")
+            ff.budget("b").remove_overrides()
+            ff.quota("q").remove_overrides()
+
+    with simulate(ff, now=START):
+        ff.create_budget("b", hard={"tokens": 1})
+        ff.create_quota("q", max_concurrent=1)
+        ff.submit(maintain).result()
+        assert seen == [(2, 2), (2, 2)]
+        assert ff.budget("b").status().hard_limits == {"tokens": 1}
+
+
+async def test_a_limit_is_restored_although_a_rerun_skips_the_call_that_raised_it(ff, sim):
+    budget = await ff.create_budget("b", hard={"tokens": 1})
+
+    @ff.handler
+    async def borrow(task: Task) -> None:
+        if (await budget.status()).hard_limits["tokens"] < 2:
+            await budget.change_limits(hard={"tokens": 2})
+        await task.sleep(HOUR)
+        await budget.change_limits(hard={"tokens": 1})
+
+    run = await ff.submit(borrow)
+    await sim.settle()
+    await sim.crash()
+    await run.result()
+    assert (await budget.status()).hard_limits == {"tokens": 1}
+
+
+@pytest.mark.parametrize("in_policy", [0, 3])
+@pytest.mark.parametrize("in_handler", [0, 7])
+async def test_with_a_policy_a_run_has_the_priority_of_a_direct_submission(ff, sim, in_policy, in_handler):
+    old, new = sweeper(priority=1), sweeper(priority=in_handler)
+    policy = ExecutionPolicy(priority=in_policy)
+    await sim.deploy(old)
+    await old.create_schedule("s", Every(HOUR), "sweep", policy=policy)
+    await sim.deploy(new)
+    runs = [await new.schedule("s").trigger(), await new.submit("sweep", policy=policy)]
+    stored = await load_all(sim.engine.store, Execution, [run.execution_id for run in runs])
+    assert [one.priority for one in stored] == [in_handler or in_policy] * 2
+
+
+KEYS = [
+    ({}, [None, []]),
+    ({"quota": "q", "lock": "fixed"}, ["fixed", []]),
+    ({"quota": "q", "lock": lambda tenant: tenant, "quota_key": lambda tenant: tenant}, ["acme", ["acme"]]),
+]
+
+
+def keyed(options):
+    app = FlowFabric()
+
+    @app.handler(**options)
+    async def sweep(task: Task, tenant: str) -> list:
+        return [task.lock, [one.key for one in await app.quota("q").busiest_keys()]]
+
+    return app
+
+
+@on("memory", "http")
+@pytest.mark.parametrize("before", [options for options, _ in KEYS] + [None])
+@pytest.mark.parametrize(("after", "expected"), KEYS)
+async def test_a_lock_and_a_quota_key_follow_the_handler_without_a_conflict(ff, sim, before, after, expected):
+    await ff.create_quota("q", max_concurrent=1)
+    for app in (FlowFabric() if before is None else keyed(before), keyed(after)):
+        await sim.deploy(app)
+        schedule = await app.create_schedule("s", Every(HOUR), "sweep", "acme")
+    assert await (await schedule.trigger()).result() == expected
+
+
+async def test_a_given_quota_key_stays_and_is_part_of_the_definition(ff, sim):
+    await ff.create_quota("q", max_concurrent=1)
+    for options, _ in KEYS[1:]:
+        await sim.deploy(app := keyed(options))
+        schedule = await app.create_schedule("s", Every(HOUR), "sweep", "acme", quota_key="own")
+        assert (await (await schedule.trigger()).result())[1] == ["own"]
+    with pytest.raises(errors.ScheduleConflict):
+        await app.create_schedule("s", Every(HOUR), "sweep", "acme")
+
+
+async def replay_two_runs(ff, sim, overlap, **options):
+    """Replay the runs of hours 4 and 8 at 12.25, while the run of hour 12 is open. Each takes an hour."""
+    schedule = await ff.create_schedule("s", Every(4 * HOUR, overlap=overlap), "sweep", 1, **options)
+    await sim.advance(12.25 * HOUR)
+    runs = sorted([one async for one in ff.runs(state="completed")], key=lambda one: one.execution_id)
+    for run in runs:
+        await run.replay()
+    return schedule, runs
+
+
+@everywhere
+@pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
+async def test_replays_take_turns_unless_the_schedule_allows_overlap(ff, sim, begun, overlap):
+    policy = ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=5_400_000))
+    await replay_two_runs(ff, sim, overlap, policy=policy)
+    await sim.advance(5 * HOUR)
+    replays = [(4, 12.25), (8, 12.25)] if overlap == "allow" else [(4, 13), (8, 14)]
+    assert sorted(begun[3:]) == [*replays, (16, 16)]
+    assert await ff.runs(state="completed").count() == 4
+
+
+@pytest.mark.parametrize(
+    ("overlap", "expected"),
+    [("skip", [(8, 14)]), ("queue", [(8, 14), (13.5, 15)]), ("cancel", [(8, 13.5), (13.5, 14.5)])],
+)
+async def test_a_replay_is_the_previous_run_for_the_next_time(ff, sim, begun, overlap, expected):
+    schedule, _ = await replay_two_runs(ff, sim, overlap, lock="a")
+    await schedule.change(Cron(f"{START + 13.5 * HOUR:%M %H} * * *"))
+    await sim.advance(5 * HOUR)
+    assert begun[3:] == [(4, 13), *expected]
+
+
+@pytest.mark.parametrize("action", ["pause", "delete"])
+async def test_waiting_replays_outlast_the_schedule_and_a_cancelled_replay(ff, sim, begun, action):
+    schedule, runs = await replay_two_runs(ff, sim, "skip")
+    await getattr(schedule, action)()
+    assert await runs[0].state() == "rate_limited"
+    await runs[0].cancel()
+    await sim.advance(5 * HOUR)
+    assert begun[3:] == [(8, 13)]
+
+
+async def test_a_replay_beyond_the_waiting_limit_is_refused(ff, sim, begun, monkeypatch):
+    monkeypatch.setattr("flowfabric.core.rules.schedules.replays.WAITING_REPLAYS_MAX", 1)
+    with pytest.raises(errors.ReplayNotAllowed, match="may not overlap"):
+        await replay_two_runs(ff, sim, "skip")
+    assert await ff.runs(state="completed").count() == 1
+
+
+@pytest.mark.parametrize("codec", [None, Encrypt({"one": bytes(32)})])
+async def test_the_order_of_a_set_is_no_conflict_but_another_item_or_zone_is(codec):
+    ff = FlowFabric(codec=codec)
+
+    @ff.handler
+    async def sweep(numbers: set[int], since: datetime) -> None: ...
+
+    paris, berlin = (START.astimezone(ZoneInfo(f"Europe/{city}")) for city in ("Paris", "Berlin"))
+    first, second = (set(numbers) for numbers in ([0, 8], [8, 0]))
+    assert list(first) != list(second)
+    async with simulate(ff):
+        for numbers in (first, second):
+            await ff.create_schedule("s", Every(HOUR), sweep.bind(numbers, paris))
+        # The digest in a coded input's header ignores time zones.
+        for other in [sweep.bind({0, 16}, paris)] + [sweep.bind(first, berlin)] * (codec is None):
+            with pytest.raises(errors.ScheduleConflict):
+                await ff.create_schedule("s", Every(HOUR), other)

@@ -28,9 +28,12 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.core.cron import local_time
+from flowfabric.core.payload_marks import ARGUMENTS, CLASS_TAG, UNSET, without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
+from flowfabric.core.rules.shared.idempotency import content_digest
 from flowfabric.handlers.overlap import require_queued
+from flowfabric.handlers.set_order import with_sorted_sets
 from flowfabric.util.arguments import delay_ms, refusal, require
 
 if TYPE_CHECKING:
@@ -40,6 +43,7 @@ if TYPE_CHECKING:
     from flowfabric.client.runs import Run
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.engine.interface import AnyEngine, Clock
     from flowfabric.handlers import Handler
     from flowfabric.handlers.carried import CarriedVariables
@@ -271,6 +275,7 @@ async def schedule_creation(
         submission,
         carried_tags=tuple(from_context),
         uncompared_tags=tuple(tag for tag in from_context if tag in submission.uncompared_tags),
+        call_digests=(_input_digest(submission, value),),
     )
     return CreateScheduleArgs(
         namespace=namespace,
@@ -279,7 +284,18 @@ async def schedule_creation(
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
         inherited=_inherited(options),
+        has_lock_function=not isinstance(handler, str) and not isinstance(handler.lock, (str, type(None))),
     )
+
+
+def _input_digest(submission: CreateExecutionArgs, value: Any) -> bytes:
+    """Return a digest of an input that ignores the order of its sets, but not its classes and time zones."""
+    payload, encoding = submission.input_payload, submission.payload_encoding or "json"
+    if encoding not in ("json", ARGUMENTS):
+        return content_digest((encoding, payload))
+    ordered = with_sorted_sets(value, payload, encoding) or without_marks(payload, encoding).strip()
+    marks = payload[len(payload.rstrip()) :], CLASS_TAG.findall(payload), payload.count(UNSET)
+    return content_digest((encoding, ordered, marks))
 
 
 def _inherited(options: SubmitOptions) -> tuple[str, ...]:
@@ -287,14 +303,18 @@ def _inherited(options: SubmitOptions) -> tuple[str, ...]:
     given = {
         "lane_id": options.get("lane") or None,
         "priority": options.get("priority"),
+        "quota_key": options.get("quota_key"),
         "budget_ids": options.get("budgets"),
         "quota_policy_id": options.get("quota") or None,
         "on_failure": options.get("on_failure"),
     }
+    # A policy's own priority does not count: as in any submission, it applies only if the handler has none.
+    policy = options.get("policy")
+    in_policy = {name for name in SUBMISSION_TIME_FIELDS if getattr(policy, name, None) is not None}
     return tuple(
         name
-        for name in ("lane_id", "priority", *SUBMISSION_TIME_FIELDS)
-        if given.get(name) is None and getattr(options.get("policy"), name, None) is None
+        for name in ("lane_id", "priority", "quota_key", *SUBMISSION_TIME_FIELDS)
+        if given.get(name) is None and name not in in_policy
     )
 
 

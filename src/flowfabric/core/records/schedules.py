@@ -59,6 +59,8 @@ class Schedule(Record):
     """The time at which the schedule next needs to be processed."""
     queue: RunQueue = RunQueue()
     backfill: RunQueue = RunQueue()
+    waiting_replays: tuple[str, ...] = ()
+    """The replayed runs that wait for ``queue.running`` to end, in order. They precede the queued times."""
     served: tuple[tuple[int, int], ...] = ()
     """The ranges that have run under an unknown timing, so that every time in them counts as having run.
 
@@ -118,6 +120,8 @@ class ScheduleTemplate(Record):
     Their stored values apply only while the kind has no declaration. Empty in store formats 1 to 3, and for a
     handler's own schedule, which its workers keep current.
     """
+    has_lock_function: bool = False
+    """Whether the handler computed its lock from the input when the template was made."""
 
     @property
     def identity(self) -> str:

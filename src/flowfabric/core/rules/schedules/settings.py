@@ -297,6 +297,7 @@ def _template(
         submission=submission,
         delay_ms=args.delay_ms,
         inherited=args.inherited,
+        has_lock_function=args.has_lock_function,
     )
 
 
@@ -310,22 +311,21 @@ def _is_repeated(
     """Return whether a request repeats the schedule's definition, whatever the handler's options are."""
     stored, template = template_of(work, schedule), _template(args, submission)
     if stored.inherited and stored.inherited == template.inherited:
-        is_same = _comparable(_as_given(stored)) == _comparable(_as_given(template))
+        is_same = _is_same(_as_given(stored), _as_given(template))
         if is_same and _settings_of(schedule).declared == values:
             return True
     if not stored.inherited:
         # An earlier release stored the template, without the values of carried variables.
         tags = {tag: value for tag, value in submission.tags.items() if tag not in submission.carried_tags}
         template = _template(args, replace(submission, tags=tags))
-    return _is_declared_as(work, schedule, values, replace(template, inherited=stored.inherited))
+    template = replace(template, inherited=stored.inherited, has_lock_function=stored.has_lock_function)
+    return _is_declared_as(work, schedule, values, template)
 
 
 def _as_given(template: ScheduleTemplate) -> ScheduleTemplate:
     """Return a template without the values that its creator took from the handler."""
     submission = replace(given_submission(template), declared_parts=())
-    if submission.is_handler_lock:
-        submission = replace(submission, lock=None, is_handler_lock=False)
-    return replace(template, submission=submission)
+    return replace(template, submission=submission, has_lock_function=False)
 
 
 def _is_declared_as(
@@ -342,8 +342,17 @@ def _is_declared_as(
     forms = [submission, unmarked]
     forms += [replace(form, input_name="", has_computed_lock=False) for form in forms]
     templates = [replace(template, submission=form) for form in forms]
-    stored = _comparable(template_of(work, schedule))
-    return _settings_of(schedule).declared == values and stored in map(_comparable, templates)
+    stored = template_of(work, schedule)
+    return _settings_of(schedule).declared == values and any(_is_same(stored, one) for one in templates)
+
+
+def _is_same(stored: ScheduleTemplate, template: ScheduleTemplate) -> bool:
+    """Return whether two templates are equal. Inputs with equal digests differ only in the order of sets."""
+    old, new = stored.submission, template.submission
+    if old.call_digests and old.call_digests == new.call_digests:
+        new = replace(new, input_payload=old.input_payload, payload_encoding=old.payload_encoding)
+    new = replace(new, call_digests=old.call_digests)
+    return _comparable(stored) == _comparable(replace(template, submission=new))
 
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
