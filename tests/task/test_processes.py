@@ -1,15 +1,18 @@
 """Handlers and steps with ``process=True``."""
 
+import asyncio
 import contextlib
 import io
 import json
 import logging
 import multiprocessing
 import os
+import signal
 import subprocess
 import sys
 import threading
 import time
+from functools import partial
 
 import psutil
 import pytest
@@ -19,6 +22,7 @@ from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines
+from flowfabric.task.processes import ProcessPool
 from tests.cli.conftest import until as wait_until
 from tests.simulations import on
 from tests.worker import computing, rounding
@@ -235,3 +239,40 @@ async def test_each_filter_of_the_workers_logger_applies_once_to_a_record_of_a_p
     monkeypatch.setattr(computing.payments_log, "filters", [*computing.payments_log.filters, hide])
     await (await ff.submit(work)).result()
     assert caplog.messages == ["payment: card [hidden]"]
+
+
+@pytest.mark.subprocess
+async def test_a_process_ignores_stop_signals_from_its_start_but_its_children_do_not():
+    others = living()
+    with contextlib.closing(ProcessPool(1)) as pool:
+        starting = asyncio.create_task(pool.call(partial(os.getpid)))
+        [pid] = await until(lambda: living() - others)
+        os.kill(pid, signal.SIGINT)
+        os.kill(pid, signal.SIGTERM)
+        assert (await starting).value == pid
+        for number in (signal.SIGINT, signal.SIGTERM):
+            assert (await pool.call(partial(computing.signal_itself, number))).value == "finished"
+        for method in ("fork", "spawn"):
+            assert (await pool.call(partial(computing.terminate_a_child, method))).value == -signal.SIGTERM
+
+
+@pytest.mark.subprocess
+def test_a_program_exits_although_its_pool_is_open():
+    program = (
+        "import asyncio, functools, os; from flowfabric.task.processes import ProcessPool; "
+        "asyncio.run((pool := ProcessPool()).call(functools.partial(os.getpid)))"
+    )
+    assert subprocess.run([sys.executable, "-c", program], timeout=60, check=False).returncode == 0
+
+
+@pytest.mark.subprocess
+def test_a_process_that_holds_the_interpreter_lock_ends_with_its_killed_worker():
+    program = (
+        "import asyncio, functools; from flowfabric.task.processes import ProcessPool; "
+        "from tests.worker.computing import hold_the_interpreter_lock; "
+        "asyncio.run(ProcessPool().call(functools.partial(hold_the_interpreter_lock)))"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as worker:
+        assert worker.stdout.readline() == b"busy\n"
+        worker.kill()
+        assert worker.communicate(timeout=60)[0] == b""

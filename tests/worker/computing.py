@@ -1,7 +1,9 @@
 """Functions that the tests of the process pool run in other processes."""
 
 import atexit
+import ctypes
 import logging
+import multiprocessing
 import os
 import threading
 import time
@@ -89,3 +91,20 @@ payments_log.addFilter(mark_as_payment)
 def log_cards():
     payments_log.warning("card %s", "4111")
     payments_log.warning("secret")
+
+
+def signal_itself(number):
+    os.kill(os.getpid(), number)
+    return "finished"
+
+
+def terminate_a_child(method):
+    child = multiprocessing.get_context(method).Process(target=time.sleep, args=(100,))
+    child.start()
+    child.terminate()
+    child.join(30)
+    return child.exitcode
+
+
+def hold_the_interpreter_lock():
+    ctypes.PyDLL(None).system(b"echo busy; sleep 100")

@@ -7,6 +7,7 @@ Data from a store or from the network is never unpickled.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import importlib
 import inspect
 import io
@@ -22,7 +23,9 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
+from multiprocessing import resource_tracker
 from multiprocessing.reduction import ForkingPickler
+from multiprocessing.util import Finalize
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
@@ -35,6 +38,7 @@ from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
 from flowfabric.task.process_setup import process_preparations
 from flowfabric.util import django_support
+from flowfabric.util.forks import STOP_SIGNALS, close_in_children, default_signals_in_children
 
 if TYPE_CHECKING:
     from logging import LogRecord
@@ -141,9 +145,13 @@ class _Process:
         self._runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
-        arguments = self._far_end, process_preparations()
+        self._far_lifeline, self._lifeline = context.Pipe(duplex=False)
+        close_in_children(self._lifeline.fileno())
+        arguments = self._far_end, self._far_lifeline, process_preparations()
         self._process = context.Process(target=_serve, args=arguments, name="flowfabric", daemon=True)
         self._is_killed = False
+        # At exit, `multiprocessing` sends SIGTERM, which the process ignores, and then waits for it.
+        self._kill_at_exit = Finalize(None, self.kill, exitpriority=0)
 
     @property
     def is_alive(self) -> bool:
@@ -154,8 +162,7 @@ class _Process:
     ) -> _Outcome:
         """Send a call to the process and block until it has finished."""
         if self._process.pid is None:
-            with self._far_end:
-                self._process.start()
+            self._start()
         error: Exception | None = None
         timeout_s = math.inf if timeout_ms is None else timeout_ms / 1_000
         try:
@@ -190,6 +197,16 @@ class _Process:
         died = ChildProcessError(f"process {pid} ended with {how}: it crashed or ran out of memory")
         return ProcessUsage(pid=pid), None, error or died
 
+    def _start(self) -> None:
+        """Start the process with the stop signals blocked, until ``_serve`` has set their handlers."""
+        resource_tracker.ensure_running()  # Its first start unblocks these signals.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        try:
+            with self._far_end, self._far_lifeline:
+                self._process.start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
     def _retire(self) -> None:
         """Let the process exit normally, so that it flushes its files and traces, or else kill it."""
         with suppress(OSError):
@@ -219,6 +236,8 @@ class _Process:
         self.kill()
         self._process.join()
         self._pipe.close()
+        self._lifeline.close()
+        self._kill_at_exit.cancel()
 
 
 def _kill_group(pid: int) -> None:
@@ -231,16 +250,28 @@ def _kill_group(pid: int) -> None:
 # Code that runs in the pool process
 
 
-def _serve(pipe: Connection, preparations: list[Callable[[], None]]) -> None:
+def _serve(pipe: Connection, lifeline: Connection, preparations: list[Callable[[], None]]) -> None:
     """Serve calls until the worker exits or sends an empty request."""
     if hasattr(os, "setsid"):
         # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
         # running work finish.
         os.setsid()
+    for number in STOP_SIGNALS:
+        # A supervisor may signal all of the worker's processes, but only the worker decides when a call
+        # stops. Unlike SIG_IGN, a handler is not inherited by the programs that the call starts.
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    if sys.platform == "linux":
+        # Let the kernel kill this process group when the worker's end of the lifeline closes. The thread
+        # below cannot do that while a call holds the global interpreter lock.
+        with suppress(OSError):
+            fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
     # A daemon process may not have children, but the called function may need to start processes.
     multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, daemon=True).start()
-    with suppress(EOFError, OSError):
+    with default_signals_in_children(), suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
             call_context = pipe.recv_bytes()
             with suppress(OSError):
