@@ -144,3 +144,14 @@ async def test_a_store_that_fails_leaves_the_other_metrics_alone(app: FlowFabric
 
 def test_every_counted_state_has_a_primary_index() -> None:
     assert set(gauges.STATES.values()) == indexes.PRIMARY - {indexes.TERMINAL}
+
+
+async def test_a_paused_lane_has_no_queue_depth(app: FlowFabric) -> None:
+    for lane in ("images", "mail"):
+        await app.submit("resize", lane=lane)
+    await app.pause_lane("images")
+    found = await read(app)
+    assert (found["ff_queue_depth", "images"], found["ff_queue_depth", "mail"]) == (0, 1)
+    assert found["ff_executions", "images", "eligible"] == 1
+    await app.resume_lane("images")
+    assert (await read(app))["ff_queue_depth", "images"] == 1

@@ -21,7 +21,8 @@ from prometheus_client.registry import Collector
 from flowfabric import errors
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR
-from flowfabric.core.records import WorkerRegistration, key_for
+from flowfabric.core.records import Lane, WorkerRegistration, key_for, lane_identity
+from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.duties.loop import entries_of
 from flowfabric.observability.metrics import Definition, Names
 
@@ -158,11 +159,6 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     now = await engine.store.now()
     counts = Counts(engine.store, lanes)
     samples = [sample for state, index in STATES.items() for sample in await counts.by_lane(state, index)]
-    samples += [
-        Sample("ff_queue_depth", {"lane": sample.labels["lane"]}, sample.value)
-        for sample in samples
-        if sample.labels["state"] == "eligible"
-    ]
     live = await engine.store.read_index(indexes.DUE_WORKER, "", after=(now, LAST), limit=WORKERS_MAX)
     silent = await engine.store.read_index(indexes.DUE_WORKER, "", upto=now, limit=WORKERS_MAX)
     samples.append(Sample("ff_workers", {"state": "live"}, len(live)))
@@ -201,18 +197,39 @@ class Counts:
         return count
 
     async def by_lane(self, state: str, index: str) -> list[Sample]:
-        """Count the executions in one state by lane, summed over all namespaces."""
+        """Count the executions in one state by lane, summed over all namespaces.
+
+        Eligible executions are also the queue depth, unless their lane is paused or disabled.
+        """
         scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
         self.complete = self.complete and len(scopes) < SCOPES_MAX
         # Start every known lane at zero, so that the gauge of a lane that has become empty does not
         # disappear.
         totals = dict.fromkeys(self._lanes.known, 0)
+        depths = dict(totals)
+        stopped = await _stopped_lanes(self._store, scopes) if index == indexes.ELIGIBLE else set()
         for scope in scopes:
-            lane = self._lanes.of(scope.split(SEPARATOR)[1])
-            totals[lane] = totals.get(lane, 0) + await self.of(index, scope)
-        return [
+            namespace, lane_id = scope.split(SEPARATOR)[:2]
+            lane, count = self._lanes.of(lane_id), await self.of(index, scope)
+            totals[lane] = totals.get(lane, 0) + count
+            depths[lane] = depths.get(lane, 0) + (0 if (namespace, lane_id) in stopped else count)
+        samples = [
             Sample("ff_executions", {"lane": lane, "state": state}, count) for lane, count in totals.items()
         ]
+        if index == indexes.ELIGIBLE:
+            samples += [Sample("ff_queue_depth", {"lane": lane}, count) for lane, count in depths.items()]
+        return samples
+
+
+async def _stopped_lanes(store: Store, scopes: Iterable[str]) -> set[tuple[str, str]]:
+    """Return the namespace and name of each paused or disabled lane among those of the index scopes."""
+    keys = {key_for(Lane, lane_identity(*scope.split(SEPARATOR)[:2])) for scope in scopes}
+    rows = (await store.load(list(keys))).rows if keys else ()
+    return {
+        (lane.namespace, lane.lane_id)
+        for *_, lane in rows
+        if isinstance(lane, Lane) and lane.state in GIVES_NO_WORK
+    }
 
 
 async def _kinds_of_workers(store: Store) -> set[str]:
