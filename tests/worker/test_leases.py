@@ -13,6 +13,7 @@ from flowfabric import FixedBackoff, FlowFabric, Run, RunCancelled, errors
 from flowfabric.contracts.leases import ClaimBatchArgs, RenewLeaseArgs, RevokeLeaseArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import ReadFramesArgs
+from flowfabric.core.commands import ExpireLeaseArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.errors import StoreFull, StoreUnreachable
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
@@ -20,7 +21,7 @@ from flowfabric.stores.base import Commit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.leases.outages import Outage
-from flowfabric.testing import FaultyStore, RecordingStore
+from flowfabric.testing import FaultyStore, ManualClock, RecordingStore
 from flowfabric.testing.stores import StoreAround
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.watchdog import Watchdog
@@ -466,3 +467,31 @@ async def test_a_renewal_that_met_a_full_store_pauses_no_claims_once_its_lease_h
     heartbeat.let_go(lease)
     await heartbeat.renew_due()
     assert not outage.is_full
+
+
+async def test_after_an_outage_a_worker_renews_its_leases_before_it_claims():
+    store, begun, may_end = Broken(MemoryStore()), [], asyncio.Event()
+    async with FlowFabric(store=store) as app:
+
+        @app.handler
+        async def long(task: Task) -> None:
+            begun.append(task.attempt)
+            await may_end.wait()
+
+        async with working(app, lease_ttl_ms=60_000) as worker:
+            run = await app.submit(long)
+            await until(lambda: begun)
+            worker._heartbeat.beat_s = 3_600  # so that the claim is the first request after the outage
+            beat_at = worker._heartbeat.beat_at
+            await until(lambda: worker._heartbeat.beat_at != beat_at)
+            store.faults = [StoreUnreachable()] * 1_000
+            await until(lambda: worker._claims.is_failing)
+            clock = ManualClock(await store.now() + 61_000)
+            clock.attach(store)
+            await app.engine.execute(ExpireLeaseArgs(execution_id=run.execution_id, reclaim_grace_ms=0))
+            worker.leases[0].keep(time.monotonic() - 61)
+            store.faults = []
+            await until(lambda: not worker._claims.is_failing)
+            may_end.set()
+            await run.result(timeout=60)
+    assert begun == [0]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.contracts.leases import LeaseRenewed
 from flowfabric.engine.outages import is_outage
-from flowfabric.task.leases.lease import Lease, Stop
+from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import HELD_AT_RENEWAL_S
 
 if TYPE_CHECKING:
@@ -93,6 +93,14 @@ class Heartbeat:
     def is_late(self) -> bool:
         """Return whether this process has just resumed from a pause long enough for leases to expire."""
         return time.monotonic() - self.beat_at > self.period_s
+
+    def has_missed_renewal(self) -> bool:
+        """Return whether a lease has missed a renewal, so that it may expire before a claim arrives."""
+        missed_at = time.monotonic() - (RENEWALS - 1) * self.period_s
+        return any(
+            lease.asked_at <= missed_at and lease.phase is not Phase.SUSPENDED and not lease.is_refused
+            for lease in self._held.values()
+        )
 
     async def run(self) -> None:
         """Renew every lease each time a third of its TTL has passed, until cancelled."""

@@ -443,14 +443,17 @@ class Worker:
     async def _claim(self, limit: int) -> list[Lease]:
         """Claim up to ``limit`` executions, retrying until the store responds or a fatal error occurs.
 
-        Overdue leases are renewed first. Otherwise, a worker whose process was paused could claim the
-        executions that it is already running.
+        Overdue leases are renewed first. Otherwise, after a pause of its process or an outage of the
+        store, a worker could claim the executions that it is already running.
         """
         pause_ms, state = FIRST_PAUSE_MS, self._claims
         try:
             while not self._stopping.is_set():
-                if self._heartbeat.is_late():
+                if state.is_failing or self._heartbeat.is_late():
                     await self._heartbeat.renew_due()
+                    if state.is_failing and self._heartbeat.has_missed_renewal():
+                        await self._pause(self._heartbeat.beat_s)
+                        continue
                 asked_at = state.asked_at = time.monotonic()
                 if self._handlers and self._handlers.keys() != self._kinds:
                     self._refresh_handlers()
@@ -465,14 +468,18 @@ class Worker:
                 else:
                     state.has_succeeded, state.is_failing = True, False
                     return [self._heartbeat.hold(claim, asked_at) for claim in result.claims]
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause_ms / 1_000):
-                        await self._stopping.wait()
+                await self._pause(pause_ms / 1_000)
                 pause_ms = min(pause_ms * 2, PAUSE_MS_MAX)
             return []
         finally:
             state.asked_at = None
             self._outage.end(self)
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait for the given time, or until the worker stops."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stopping.wait()
 
     def _is_fatal(self, error: Exception) -> bool:
         """Return whether an error from a claim should stop the worker.
