@@ -495,3 +495,19 @@ async def test_after_an_outage_a_worker_renews_its_leases_before_it_claims():
             may_end.set()
             await run.result(timeout=60)
     assert begun == [0]
+
+
+async def test_a_handler_that_ignores_its_timeout_expires_long_before_its_next_renewal(app):
+    may_end = asyncio.Event()
+
+    @app.handler(timeout=0.05)
+    async def stubborn() -> None:
+        try:
+            await may_end.wait()
+        finally:
+            await may_end.wait()
+
+    async with working(app, lease_ttl_ms=600_000):
+        run = await app.submit(stubborn)
+        assert (await ended(run)).failure_reason == "attempt_timeout"
+        may_end.set()

@@ -426,6 +426,11 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     A journal that this claim begins has the latest of these formats that the engine knows. If empty, they are
     1 to 3 for a claim with ``encodings``, and otherwise 1 and 2.
     """
+    watches_timeouts: bool = False
+    """Whether the worker reports an attempt's timeout, or renews the lease, as soon as it has passed.
+
+    If true, a worker that does neither is taken to be dead, and its execution is reclaimed.
+    """
 
     def validate(self) -> None:
         """Check the worker's capabilities and journal formats."""

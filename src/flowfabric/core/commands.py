@@ -128,6 +128,8 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
 
     Only for such a worker does a quota slot stay occupied after the lease is lost.
     """
+    watches_timeouts: bool = False
+    """See ``ClaimBatchArgs.watches_timeouts``."""
     reads_arguments: bool = False
     """Whether the worker reads inputs that are bound calls."""
     reads_coded: bool = False

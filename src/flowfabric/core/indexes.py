@@ -430,7 +430,9 @@ def timers_of(execution: Execution) -> list[tuple[int, str]]:
     if phase is LifecyclePhase.ACTIVE and lease is not None and attempt is not None:
         if lease.state is LeaseState.HELD:
             timers = [(lease.expires_at, "lease_expiry")]
-            if attempt.timeout_at is not None:
+            if attempt.timeout_at is not None and (
+                not lease.watches_timeout or (lease.last_renewed_at or 0) >= attempt.timeout_at
+            ):
                 timers.append((attempt.timeout_at, "attempt_timeout"))
         elif lease.reclaimable_at is not None and execution.pause_reason is None:
             timers.append((lease.reclaimable_at, "reclaim_grace"))

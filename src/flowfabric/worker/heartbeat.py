@@ -63,6 +63,8 @@ class Heartbeat:
         lease = Lease(claim, asked_at)
         self._held[claim.lease_id] = lease
         timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
+        if timeout_at is not None:
+            lease.timed_out_at = time.monotonic() + _seconds_until(claim, timeout_at) + LIMIT_SLACK_S
         if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
             _stop_at(lease, timeout_at, Stop.ATTEMPT_TIMEOUT)
         elif deadline_at is not None:
@@ -81,13 +83,17 @@ class Heartbeat:
     def due(self) -> list[Lease]:
         """Return the leases that are due for renewal because a third of their TTL has passed.
 
-        A lease is also due if the store lists one of its steps as running although the step has ended.
+        A lease is also due if the store lists one of its steps as running although the step has ended, or
+        if its attempt has just timed out: the renewal shows the store that the worker has not died.
         """
         now = time.monotonic()
         return [
             lease
             for lease in self.held()
-            if now - lease.asked_at >= self.period_s or lease.may_have_expired() or lease.has_outdated_steps
+            if now - lease.asked_at >= self.period_s
+            or lease.may_have_expired()
+            or lease.has_outdated_steps
+            or lease.asked_at < lease.timed_out_at <= now
         ]
 
     def is_late(self) -> bool:
@@ -174,7 +180,11 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> l
 
 def _stop_at(lease: Lease, instant: int, reason: Stop) -> None:
     """Stop a handler at a time on the store's clock, measured from the time of the claim on that clock."""
-    claimed_at = lease.claim.lease_expires_at - lease.claim.lease_ttl_ms
-    left_s = (instant - claimed_at) / 1_000
+    left_s = _seconds_until(lease.claim, instant)
     lease.limit_at = lease.asked_at + left_s
     lease.timer = asyncio.get_running_loop().call_later(left_s + LIMIT_SLACK_S, lease.stop, reason)
+
+
+def _seconds_until(claim: ClaimedWork, instant: int) -> float:
+    """Return the time from a claim to an instant on the store's clock."""
+    return (instant - (claim.lease_expires_at - claim.lease_ttl_ms)) / 1_000

@@ -184,6 +184,7 @@ class Worker:
         self._observer = observer
         self._handlers = handlers
         self._kinds = frozenset(handlers) or NO_KINDS
+        self._watches_timeouts = True
         self._claim_args = self._make_claim_args()
         self._release = self.options.release or release_of(self._kinds)
         self._outage = Outage()
@@ -457,7 +458,9 @@ class Worker:
                 asked_at = state.asked_at = time.monotonic()
                 if self._handlers and self._handlers.keys() != self._kinds:
                     self._refresh_handlers()
-                command = msgspec.structs.replace(self._claim_args, limit=limit)
+                command = msgspec.structs.replace(
+                    self._claim_args, limit=limit, watches_timeouts=self._watches_timeouts
+                )
                 try:
                     result = await self._engine.execute(command, namespace=self._namespace)
                 except Exception as error:

@@ -68,6 +68,8 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     """
     running_steps: tuple[RunningStep, ...] = ()
     """The steps that the latest renewal reported as running."""
+    watches_timeout: bool = False
+    """Whether the attempt times out only once the holder reports that, or renews the lease after it."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):

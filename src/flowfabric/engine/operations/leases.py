@@ -318,6 +318,7 @@ def _claims_of(
             versions=offer.versions,
             policies=offer.policies,
             reports_stops=args.reports_stops,
+            watches_timeouts=args.watches_timeouts,
             reads_arguments=ARGUMENTS in args.encodings,
             reads_coded=CODED in args.encodings,
             journal_formats=None if formats >= ALL_FORMATS else formats,

@@ -124,6 +124,7 @@ class Lease:
         asked_at: the monotonic time at which the claim or the last renewal was sent.
         timer: the timer that stops the handler at its attempt timeout or deadline.
         limit_at: the monotonic time of that limit.
+        timed_out_at: the monotonic time by which the attempt's timeout has passed in the store too.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
@@ -140,7 +141,7 @@ class Lease:
     interrupted_at = cancellations = 0
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
-    limit_at = math.inf
+    limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = False
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()

@@ -49,6 +49,7 @@ class SimulatedWorker:
 
     def __init__(self, worker: Worker, context: Context) -> None:
         self.worker = worker
+        worker._watches_timeouts = False  # noqa: SLF001 - its timers do not follow the simulated clock
         self.is_dead = False
         self.was_resumed = False
         self._lingering, self._unwound_at = 0, 0.0

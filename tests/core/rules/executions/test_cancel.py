@@ -7,6 +7,7 @@ from flowfabric.contracts.executions import ExecutionAlreadyTerminal, ExecutionC
 from flowfabric.contracts.policy import ExecutionPolicy, FixedBackoff, RetryPolicy, TimeoutPolicy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase, PublicState
 from flowfabric.core.events import Family
+from flowfabric.core.indexes import timers_of
 from flowfabric.core.records import Suspension, Waitpoint
 from flowfabric.core.state import Situation
 from tests.core import requests
@@ -289,6 +290,29 @@ class TestAttemptTimeout:
             assert book.run(requests.timeout(execution_id)) == ExecutionAlreadyTerminal()
         book.run(requests.mark_expired(execution_id))
         book.claim(execution_id)
+
+    def timers(self, book, execution_id):
+        return {name for _, name in timers_of(book.execution(execution_id))}
+
+    def test_a_watched_timeout_is_due_once_the_worker_has_outlived_it(self, book):
+        execution_id = book.create(policy=ExecutionPolicy(timeout_policy=TIMEOUT))
+        fence = book.claim(execution_id, watches_timeouts=True)
+        book.advance(TIMEOUT_MS - 1)
+        book.run(requests.renew(execution_id, fence))
+        book.advance(1)
+        assert self.timers(book, execution_id) == {"lease_expiry"}
+        book.run(requests.renew(execution_id, fence))
+        assert "attempt_timeout" in self.timers(book, execution_id)
+
+    def test_silence_is_taken_for_a_death_only_once(self, book):
+        execution_id = book.create(policy=ExecutionPolicy(timeout_policy=TIMEOUT))
+        book.claim(execution_id, watches_timeouts=True)
+        book.advance(TTL_MS)
+        assert self.timers(book, execution_id) == {"lease_expiry"}
+        book.run(requests.mark_expired(execution_id))
+        book.claim(execution_id, watches_timeouts=True)
+        assert book.execution(execution_id).retry_count == 0
+        assert "attempt_timeout" in self.timers(book, execution_id)
 
     def test_a_timeout_fires_at_the_instant_at_which_the_lease_ends(self, book):
         timeouts = TimeoutPolicy(attempt_timeout_ms=TTL_MS)

@@ -174,6 +174,7 @@ def _claimant(
         policy_json=policy_json,
         attempt_timeout_ms=timeout_ms or None,
         reports_stops=False,
+        watches_timeouts=False,
         **fields,
     )
 

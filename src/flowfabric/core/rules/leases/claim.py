@@ -96,6 +96,7 @@ class Claimant(msgspec.Struct, frozen=True, kw_only=True):
     attempt_timeout_ms: int | None = None
     """The attempt timeout to use if the execution's policy sets none."""
     reports_stops: bool = False
+    watches_timeouts: bool = False
 
 
 def _compact_claim(outcome: ClaimCandidateResult) -> ClaimCandidateResult:
@@ -163,6 +164,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         attempt_id=args.attempt_id,
         lease_ttl_ms=args.lease_ttl_ms,
         reports_stops=args.reports_stops,
+        watches_timeouts=args.watches_timeouts,
     )
     if args.policies and (policy := args.policies.get(execution.execution_kind)):
         adopt_policy(execution, policy)
@@ -414,6 +416,10 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     clear_wake_conditions(execution)
     if attempt.timeout_ms is not None and execution.rollback is None:
         execution.attempt = replace(attempt, timeout_at=min(work.now + attempt.timeout_ms, SAFE_INTEGER_MAX))
+        # A handler that holds the interpreter lock silences its worker as a death does. So silence is taken
+        # for a death only once, until the execution makes progress.
+        if claimant.watches_timeouts and not execution.lost_leases:
+            execution.lease = replace(execution.lease, watches_timeout=True)
     if execution.started_at is None:
         execution.started_at = work.now
     if execution.replay_count and execution.restarted_at is None:
