@@ -22,11 +22,12 @@ from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines
+from flowfabric.task.leases.lease import Stop
 from flowfabric.task.processes import ProcessPool
 from tests.cli.conftest import until as wait_until
 from tests.simulations import on
 from tests.worker import computing, rounding
-from tests.worker.stage import until
+from tests.worker.stage import ended, until, working
 
 pytestmark = pytest.mark.slow
 
@@ -276,3 +277,24 @@ def test_a_process_that_holds_the_interpreter_lock_ends_with_its_killed_worker()
         assert worker.stdout.readline() == b"busy\n"
         worker.kill()
         assert worker.communicate(timeout=60)[0] == b""
+
+
+@pytest.mark.subprocess
+@pytest.mark.realtime
+async def test_waiting_for_a_process_does_not_count_towards_the_timeout(tmp_path):
+    ff, path = FlowFabric("memory://"), tmp_path / "busy"
+    hang = ff.handler(process=True)(computing.hang)
+
+    @ff.handler(timeout=1)
+    async def queued(task: Task):
+        await task.with_options(process=True).step("hang", time.sleep, 100)
+
+    async with ff, working(ff, processes=1) as worker:
+        busy = await ff.submit(hang, str(path))
+        await until(path.exists)
+        run = await ff.submit(queued)
+        await until(lambda: any(one.pool_wait and one.pool_wait.stored_ms > 1_200 for one in worker.leases))
+        assert await run.state() == "active"
+        await busy.cancel()
+        worker.leases[0].stop(Stop.CANCELLED)
+        assert (await ended(run)).failure_reason == "attempt_timeout"

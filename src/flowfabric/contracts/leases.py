@@ -462,6 +462,8 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     """Whether this is the only execution in the worker's process, and so would be to blame for a crash."""
     running_steps: Annotated[tuple[StepInProgress, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
     """The steps that have been running longest. They replace those of the previous renewal."""
+    waited_ms: DurationMs = 0
+    """The total time under this lease spent waiting for a pool process. It extends the attempt's timeout."""
 
 
 class StopReported(Outcome, tag="Reported"):

@@ -19,8 +19,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing import resource_tracker
@@ -36,6 +36,7 @@ from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.contexts import isolated_context
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
+from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.process_setup import process_preparations
 from flowfabric.util import django_support
 from flowfabric.util.forks import STOP_SIGNALS, close_in_children, default_signals_in_children
@@ -90,6 +91,8 @@ class ProcessPool:
         in_trace: Callable[[], AbstractContextManager[object]] = nullcontext,
         carried: Sequence[SentValue] = (),
         on_log: Callable[[LogRecord], None] = lambda _: None,
+        *,
+        wait: PoolWait | None = None,
     ) -> Answer:
         """Call a function in a pool process. Cancelling the call kills the process.
 
@@ -102,6 +105,7 @@ class ProcessPool:
             in_trace: a function that continues the caller's trace in the process.
             carried: the values of the app's carried variables.
             on_log: a function that receives each log record of the call, in another thread.
+            wait: the run's stopwatch for the time that it waits for a process.
 
         Raises:
             Unencodable: the function or an argument cannot be pickled. The function has not run.
@@ -113,7 +117,7 @@ class ProcessPool:
         )
         locale = django_support.active_locale()
         call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace, carried, locale)))
-        async with self._room:
+        async with self._turn(wait or PoolWait()):
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
             process = self._idle.pop() if self._idle else _Process(self._max_runs)
@@ -129,6 +133,21 @@ class ProcessPool:
                 self._busy.discard(process)
             self._idle.append(process)
         return Answer(usage, value, error.rebuilt(function.func) if isinstance(error, _SentError) else error)
+
+    @asynccontextmanager
+    async def _turn(self, wait: PoolWait) -> AsyncIterator[None]:
+        """Wait for the right to use a process, and keep it during the block."""
+        wait.count(waiting=1, running=0)
+        try:
+            await self._room.acquire()
+        finally:
+            wait.count(waiting=-1, running=0)
+        wait.count(waiting=0, running=1)
+        try:
+            yield
+        finally:
+            wait.count(waiting=0, running=-1)
+            self._room.release()
 
     def close(self) -> None:
         """Kill all processes."""

@@ -16,6 +16,7 @@ from flowfabric.contracts.leases import LeaseRenewed
 from flowfabric.engine.outages import is_outage
 from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import HELD_AT_RENEWAL_S
+from flowfabric.task.leases.pool_wait import PoolWait
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,6 +37,8 @@ The minimum is reached only with very short leases.
 """
 LIMIT_SLACK_S: Final = 0.02
 """How long a worker waits past a time limit, so that the limit has also passed on the store's clock."""
+NOTICE_S: Final = 3.0
+"""How long before the timeout in the store a worker reports that a wait for a pool process has moved it."""
 LATE_RENEWAL: Final = (
     "leases could not be renewed in time; the store is slow, or an open transaction has signalled one of "
     "the running executions"
@@ -62,13 +65,14 @@ class Heartbeat:
         """Start renewing a lease, and watching its time limits. ``asked_at`` is as for ``Lease``."""
         lease = Lease(claim, asked_at)
         self._held[claim.lease_id] = lease
-        timeout_at, deadline_at = claim.attempt_timeout_at, claim.execution_deadline_at
-        if timeout_at is not None:
-            lease.timed_out_at = time.monotonic() + _seconds_until(claim, timeout_at) + LIMIT_SLACK_S
-        if timeout_at is not None and (deadline_at is None or timeout_at <= deadline_at):
-            _stop_at(lease, timeout_at, Stop.ATTEMPT_TIMEOUT)
-        elif deadline_at is not None:
-            _stop_at(lease, deadline_at, Stop.EXECUTION_DEADLINE)
+        if claim.attempt_timeout_at is not None:
+            lease.pool_wait = PoolWait()
+            lease.timed_out_at = (
+                time.monotonic() + _seconds_until(claim, claim.attempt_timeout_at) + LIMIT_SLACK_S
+            )
+        if claim.attempt_timeout_at is not None or claim.execution_deadline_at is not None:
+            lease.limit_at = asked_at
+            _watch_limits(lease, None)
         return lease
 
     def let_go(self, lease: Lease) -> None:
@@ -84,7 +88,7 @@ class Heartbeat:
         """Return the leases that are due for renewal because a third of their TTL has passed.
 
         A lease is also due if the store lists one of its steps as running although the step has ended, or
-        if its attempt has just timed out: the renewal shows the store that the worker has not died.
+        if there is news of its attempt's timeout.
         """
         now = time.monotonic()
         return [
@@ -93,7 +97,7 @@ class Heartbeat:
             if now - lease.asked_at >= self.period_s
             or lease.may_have_expired()
             or lease.has_outdated_steps
-            or lease.asked_at < lease.timed_out_at <= now
+            or _has_timeout_news(lease, now)
         ]
 
     def is_late(self) -> bool:
@@ -178,11 +182,41 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> l
     return results
 
 
-def _stop_at(lease: Lease, instant: int, reason: Stop) -> None:
-    """Stop a handler at a time on the store's clock, measured from the time of the claim on that clock."""
-    left_s = _seconds_until(lease.claim, instant)
-    lease.limit_at = lease.asked_at + left_s
-    lease.timer = asyncio.get_running_loop().call_later(left_s + LIMIT_SLACK_S, lease.stop, reason)
+def _watch_limits(lease: Lease, passed_s: float | None) -> None:
+    """Stop a handler at its timeout or deadline, or set a timer for the earlier of the two.
+
+    Args:
+        lease: a lease with a time limit.
+        passed_s: the time since the claim for which the last timer was set, or None for the first timer. A
+            wait for a pool process may have moved the timeout since.
+    """
+    claim, limits = lease.claim, []
+    if claim.attempt_timeout_at is not None and lease.pool_wait is not None:
+        limits.append((claim.attempt_timeout_at + lease.pool_wait.total_ms, Stop.ATTEMPT_TIMEOUT))
+    if claim.execution_deadline_at is not None:
+        limits.append((claim.execution_deadline_at, Stop.EXECUTION_DEADLINE))
+    instant, reason = min(limits)
+    limit_s = _seconds_until(claim, instant)
+    if passed_s is not None and limit_s <= passed_s:
+        lease.stop(reason)
+        return
+    left_s = limit_s - (passed_s or 0)
+    lease.limit_at += left_s
+    delay_s = left_s + LIMIT_SLACK_S if passed_s is None else left_s
+    lease.timer = asyncio.get_running_loop().call_later(delay_s, _watch_limits, lease, limit_s)
+
+
+def _has_timeout_news(lease: Lease, now: float) -> bool:
+    """Return whether the store must hear at once that an attempt has timed out, or that it will do so later.
+
+    A renewal after the timeout shows the store that the worker has not died.
+    """
+    wait = lease.pool_wait
+    if wait is None:
+        return False
+    if (total_ms := wait.total_ms) > wait.stored_ms:
+        return now + NOTICE_S >= lease.timed_out_at + wait.stored_ms / 1_000
+    return lease.asked_at < lease.timed_out_at + total_ms / 1_000 <= now
 
 
 def _seconds_until(claim: ClaimedWork, instant: int) -> float:

@@ -70,6 +70,8 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     """The steps that the latest renewal reported as running."""
     watches_timeout: bool = False
     """Whether the attempt times out only once the holder reports that, or renews the lease after it."""
+    waited_ms: int = 0
+    """The time waited for a pool process that has already been added to the attempt's timeout."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):

@@ -381,7 +381,13 @@ async def call_in_process(
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
-    answer = await runtime.processes().call(function, timeout_ms, in_trace, carried, on_log)
+    lease = journal.leased.lease
+    wait = lease.pool_wait
+    answer = await runtime.processes().call(function, timeout_ms, in_trace, carried, on_log, wait=wait)
+    if wait is not None and wait.total_ms > wait.stored_ms:
+        # The store must know of the wait before a suspension fixes the attempt's remaining time.
+        await journal.leased.execute(lease.renewal(), is_finished_work=True)
+        wait.stored_ms = wait.sent_ms
     await journal.record_sleep(
         attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS)),
         Role.PROCESS,

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.reruns.branches import Try
     from flowfabric.task.leases.logs import LogBuffer
+    from flowfabric.task.leases.pool_wait import PoolWait
 
 LEASE_HOLDER: Final = "lease_holder"
 """The ``source`` of the commands that a worker sends under a lease."""
@@ -124,7 +125,9 @@ class Lease:
         asked_at: the monotonic time at which the claim or the last renewal was sent.
         timer: the timer that stops the handler at its attempt timeout or deadline.
         limit_at: the monotonic time of that limit.
-        timed_out_at: the monotonic time by which the attempt's timeout has passed in the store too.
+        timed_out_at: the monotonic time by which the attempt's timeout has passed in the store too, if the
+            run has not waited for a pool process.
+        pool_wait: the time by which such waits extend the timeout, or None if the attempt has no timeout.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
@@ -143,6 +146,7 @@ class Lease:
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = False
+    pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
 
@@ -313,6 +317,8 @@ class Lease:
         So the lease never expires later on the worker than in the store.
         """
         self.asked_at = asked_at
+        if self.pool_wait is not None:
+            self.pool_wait.stored_ms = self.pool_wait.sent_ms
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
 
     def may_have_expired(self) -> bool:
@@ -332,12 +338,15 @@ class Lease:
         # The watchdog's thread renews leases too, so work on a copy.
         steps, now = self.steps.copy(), time.monotonic()
         self._reported_steps = reported = tuple(islice(steps, RUNNING_STEPS_MAX))
+        if self.pool_wait is not None:
+            self.pool_wait.sent_ms = self.pool_wait.total_ms
         return RenewLeaseArgs(
             execution_id=self.claim.execution_id,
             attempt_index=self.claim.attempt_index,
             fence=self.claim.fence,
             lease_ttl_ms=self.claim.lease_ttl_ms,
             alone=self.alone,
+            waited_ms=0 if self.pool_wait is None else self.pool_wait.sent_ms,
             running_steps=tuple(
                 StepInProgress(
                     journal_name=step.journal_key[0], running_ms=round((now - steps[step]) * 1_000)

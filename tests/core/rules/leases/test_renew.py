@@ -243,3 +243,11 @@ class TestRevoke:
         assert book.names() == ["created", "acquired", "expired"]
         with book.unchanged():
             assert book.run(requests.revoke(execution_id)) == LeaseAlreadyGone(reason="already_expired")
+
+
+def test_a_wait_for_a_process_extends_the_timeout_once(book):
+    execution_id, fence = book.start(policy=TIMEOUT)
+    timeout_at = book.execution(execution_id).attempt.timeout_at
+    for waited_ms in (300, 300, 500, 400):
+        book.run(requests.renew(execution_id, fence, waited_ms=waited_ms))
+    assert book.execution(execution_id).attempt.timeout_at == timeout_at + 500

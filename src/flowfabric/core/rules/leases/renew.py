@@ -24,6 +24,7 @@ from flowfabric.contracts.leases import (
     RevokeLeaseArgs,
     RevokeLeaseResult,
 )
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
@@ -54,6 +55,11 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     execution = work.edit(execution)
     lease = extend_lease(work, execution, args.lease_ttl_ms, alone=args.alone)
+    attempt = execution.attempt
+    if args.waited_ms > lease.waited_ms and attempt is not None and attempt.timeout_at is not None:
+        timeout_at = min(attempt.timeout_at + args.waited_ms - lease.waited_ms, SAFE_INTEGER_MAX)
+        execution.attempt = replace(attempt, timeout_at=timeout_at)
+        execution.lease = lease = replace(lease, waited_ms=args.waited_ms)
     if args.running_steps or lease.running_steps:
         steps = []
         for step in args.running_steps:
