@@ -694,6 +694,7 @@ def test_every_index_names_the_record_that_owns_a_row():
         indexes.DUE_DELETION: "flow/member",
         indexes.DUE_HEADROOM: "budget/member",
         indexes.DUE_LOCK: "lock ticket id",
+        indexes.DUE_LOCK_CHECK: "lock ticket id",
     }
     for index in indexes.NAMES:
         assert owner_key((index, "scope", 1, members.get(index, "member"))).count("/") >= 1

@@ -177,6 +177,8 @@ DUE_ADMISSION: Final = "due_admission"
 DUE_PENDING_RELEASE: Final = "due_given_back"
 DUE_LOCK: Final = "due_lock"
 """The index of changes that a lock and an execution have yet to agree on; see ``lock_row``."""
+DUE_LOCK_CHECK: Final = "due_lock_check"
+"""The index of contended locks and queued executions whose other side is in another partition."""
 DUE_DELETION: Final = "due_deletion"
 """The index of requested deletions that are unfinished. The member is the key of an execution or flow."""
 RETENTION: Final = "retention"
@@ -268,6 +270,7 @@ NAMES: Final = PRIMARY | {
     DUE_ADMISSION,
     DUE_PENDING_RELEASE,
     DUE_LOCK,
+    DUE_LOCK_CHECK,
     DUE_DELETION,
     RETENTION,
     FLOW_RETENTION,
@@ -416,6 +419,8 @@ def _lock_rows(record: Record) -> set[IndexRow]:
 
 def _listed_lock_rows(lock: Lock) -> set[IndexRow]:
     rows = _lock_rows(lock)
+    if lock.check_at is not None:
+        rows.add((DUE_LOCK_CHECK, "", lock.check_at, f"{lock.KIND} {lock.holder} {lock.identity}"))
     if lock.indexed:
         # The queue's length is not part of the row, so that joining a queue rewrites no row.
         rank = 0 if lock.waiting else 1 if lock.holder else 2
@@ -559,7 +564,12 @@ def _blocked_rows(execution: Execution, lane: str) -> set[IndexRow]:
             order = claim_order(execution.priority, execution.created_at)
             resumes = not execution.counts_in_window and other.waits_for == execution.quota_id
             rows.add((WAITING, other.waits_for + (RESUMING if resumes else ""), order, member))
-    return rows if execution.lock is None else rows | _lock_rows(execution)
+    if (use := execution.lock) is None:
+        return rows
+    if use.phase is LockPhase.QUEUED and use.check_at is not None:
+        pair = f"{execution.KIND} {execution.ticket} {execution.lock_id}"
+        rows.add((DUE_LOCK_CHECK, "", use.check_at, pair))
+    return rows | _lock_rows(execution)
 
 
 def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
@@ -716,7 +726,8 @@ def _quota_rows(quota: QuotaPolicy) -> set[IndexRow]:
 def _admission_rows(admission: Admission) -> set[IndexRow]:
     if admission.settle_at is None:
         return set()
-    return {(DUE_ADMISSION, "", admission.settle_at, admission.identity)}
+    scope = "confirmed" if admission.is_confirmed else ""
+    return {(DUE_ADMISSION, scope, admission.settle_at, admission.identity)}
 
 
 def _pending_release_rows(pending_release: PendingRelease) -> set[IndexRow]:

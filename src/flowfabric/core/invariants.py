@@ -849,7 +849,7 @@ def owner_key(row: IndexRow) -> Key:
     index, scope, _, member = row
     if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS, indexes.LOCKS):
         member = member.rpartition(" ")[2]
-    if index == indexes.DUE_LOCK:
+    if index in (indexes.DUE_LOCK, indexes.DUE_LOCK_CHECK):
         kind, ticket, lock_id = member.split(" ")
         identities = {Lock.KIND: lock_id, Execution.KIND: execution_of_ticket(ticket)}
         return f"{kind}/{identities.get(kind, ticket)}"

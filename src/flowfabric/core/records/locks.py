@@ -44,6 +44,8 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     stopping: tuple[StoppingHandler, ...] = ()
     has_set_state: bool = False
     """Whether the execution has completed with a new state under this request."""
+    check_at: int | None = None
+    """When to check that a lock in another partition still has the ticket in its queue."""
 
 
 class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -111,6 +113,8 @@ class Lock(Record):
     """The time at which the holder was chosen, until its execution is known to have been unblocked."""
     indexed: bool = False
     """Whether the ``locks`` index lists the lock. It is false until a lock of an earlier release is used."""
+    check_at: int | None = None
+    """When to check that a holder in another partition still wants the lock, if there are waiters."""
 
     @property
     def identity(self) -> str:

@@ -134,10 +134,12 @@ class Admission(Record):
     """The lease epoch of the claim that this admission permits."""
     admitted_at: int
     settle_at: int | None = None
-    """The time at which to check whether a claim has used the admission.
+    """The time at which to check whether a claim uses the admission.
 
-    None once a claim is known to have used it.
+    None if an earlier release has confirmed it.
     """
+    is_confirmed: bool = False
+    """Whether a claim is known to have used the admission, so that checks look only for a lost release."""
     is_superseded: bool = False
     """Whether the execution received a newer admission while its handler was still stopping.
 

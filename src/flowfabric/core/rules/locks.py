@@ -3,6 +3,8 @@
 A lock and its executions may be in different partitions, so two rules keep them in agreement. ``update_lock``
 writes the lock's side and ``follow_lock`` the execution's side. Each acts on the current state of the other
 side, so it can be repeated at any time, and an outbox row lists the pair until both sides agree.
+A failover can undo the last commits of one partition alone, so while an execution waits, the rules run again
+from time to time for the pairs that span two partitions.
 
 Invariants:
 
@@ -50,6 +52,11 @@ if TYPE_CHECKING:
 
 OVERTAKEN_MAX: Final = 32
 """The maximum number of waiters that a ticket passes because its execution became due before theirs."""
+
+CHECK_MS: Final = 60_000
+"""The interval at which a lock with waiters checks a holder in another partition."""
+WAITER_CHECK_MS_MAX: Final = 3_600_000
+"""The longest interval at which a waiter checks its place. It grows from ``CHECK_MS`` with the wait."""
 
 LOCK: Final = "lock"
 """The reason for releasing a lease that a lock has caused."""
@@ -112,6 +119,10 @@ def _waiter(work: Work, lock: Lock | None, ticket: str) -> LockWaiter | None:
     return work.read(LockWaiter, f"{lock.identity}/{ticket}")
 
 
+def _spans_partitions(lock_id: str, ticket: str) -> bool:
+    return lock_id.partition("}")[0] != ticket.partition("}")[0]
+
+
 # The lock's side
 
 
@@ -126,6 +137,8 @@ def update_lock(work: Work, args: UpdateLockArgs) -> Settled:
         elif execution is not None and waiter is None and (row := lock_row(execution)) is not None:
             _join(work, lock, execution, due_since=row[2])
         return _DONE
+    if lock.check_at is not None and lock.check_at <= work.now:
+        _schedule_check(work, lock := work.edit(lock))
     if execution is None:
         release = work.read(LockRelease, args.ticket)
         if release is None or release.due_at <= work.now:
@@ -159,6 +172,14 @@ def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int
     _link(work, lock, before, waiter)
     _link(work, lock, waiter, after)
     lock.waiting += 1
+    if lock.check_at is None:
+        _schedule_check(work, lock)
+
+
+def _schedule_check(work: Work, lock: Lock) -> None:
+    """Set the time at which a lost release would be noticed. ``lock`` must be an editable copy."""
+    needs_check = lock.waiting and _spans_partitions(lock.identity, lock.holder)
+    lock.check_at = work.now + CHECK_MS if needs_check else None
 
 
 def _leave_queue(work: Work, lock: Lock, waiter: LockWaiter) -> None:
@@ -195,7 +216,8 @@ def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
     lock.holder, lock.granting_at = ("", None) if first is None else (first.ticket, work.now)
     if first is not None:
         _leave_queue(work, lock, first)
-    elif not lock.revision:
+    _schedule_check(work, lock)
+    if first is None and not lock.revision:
         work.remove(lock)
 
 
@@ -204,7 +226,7 @@ def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
 
 @rule(FollowLockArgs, subject=no_subject, reads=lambda args: (_execution_key(args), _lock_key(args)))
 def follow_lock(work: Work, args: FollowLockArgs) -> Settled:
-    """Unblock the execution that holds the lock, note that it is queued, or delete a delivered release."""
+    """Unblock the execution that holds the lock, note whether it is queued, or delete a delivered release."""
     lock, execution = _read_both(work, args)
     is_holder = lock is not None and lock.holder == args.ticket
     if execution is None:
@@ -217,10 +239,17 @@ def follow_lock(work: Work, args: FollowLockArgs) -> Settled:
         return _DONE
     use = execution.lock
     assert use is not None
-    if lock is not None and is_holder and use.phase is not LockPhase.HELD:
-        _grant(work, work.edit(execution), use, lock.revision)
-    elif use.phase is LockPhase.NEW and _waiter(work, lock, args.ticket) is not None:
-        work.edit(execution).lock = replace(use, phase=LockPhase.QUEUED)
+    if use.phase is LockPhase.HELD:
+        return _DONE
+    if lock is not None and is_holder:
+        _grant(work, work.edit(execution), replace(use, check_at=None), lock.revision)
+    elif _waiter(work, lock, args.ticket) is None:
+        if use.phase is LockPhase.QUEUED:  # The lock's partition has lost the ticket, so it joins again.
+            work.edit(execution).lock = replace(use, phase=LockPhase.NEW, check_at=None)
+    elif use.phase is LockPhase.NEW or (use.check_at is not None and use.check_at <= work.now):
+        pause_ms = min(max(CHECK_MS, work.now - execution.last_transition_at), WAITER_CHECK_MS_MAX)
+        check_at = work.now + pause_ms if _spans_partitions(execution.lock_id, args.ticket) else None
+        work.edit(execution).lock = replace(use, phase=LockPhase.QUEUED, check_at=check_at)
     return _DONE
 
 

@@ -57,6 +57,8 @@ class Duty(msgspec.Struct, frozen=True):
     scope: str = ""
     grace_ms: int = 0
     """The delay between the time stored in an index entry and the time at which the duty processes it."""
+    is_recheck: bool = False
+    """Whether the duty only repairs what a failover has lost, so that a test's clock need not stop for it."""
     page: int = PAGE
     """The number of entries that are processed together."""
     execute: Callable[[Engine, list[Command[Any]]], Awaitable[list[Any]]] | None = None
@@ -131,6 +133,14 @@ _ALWAYS: Final = (
         "unblock", indexes.DUE_HEADROOM, 5_000, _each(commands.ReleaseBlockedWorkArgs, pages=HEADROOM_PAGES)
     ),
     Duty("quota_reconciler", indexes.DUE_ADMISSION, 30_000, _each(commands.SettleAdmissionArgs)),
+    Duty(
+        "quota_slot_checks",
+        indexes.DUE_ADMISSION,
+        60_000,
+        _each(commands.SettleAdmissionArgs),
+        scope="confirmed",
+        is_recheck=True,
+    ),
     Duty("quota_limits", indexes.DUE_QUOTA_LIMITS, 15_000, _each(commands.UpdateQuotaKeysArgs), page=4),
     Duty("quota_key_expiry", indexes.DUE_QUOTA_KEY, 60_000, _each(commands.ForgetQuotaKeyArgs)),
     Duty(
@@ -138,6 +148,7 @@ _ALWAYS: Final = (
     ),
     # Submissions of `ff.within` are not dispatched, so they join their locks through this duty.
     Duty("lock_changes", indexes.DUE_LOCK, 1_000, start_lock_change, finish_lock_change),
+    Duty("lock_checks", indexes.DUE_LOCK_CHECK, 60_000, finish_lock_change, is_recheck=True),
     Duty("schedules", indexes.DUE_SCHEDULE, 1_000, _each(commands.TickScheduleArgs)),
     Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
     Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),

@@ -251,7 +251,7 @@ class AdmissionConformance(StoreSuite):
         await bed.advance(2 * ADMISSION_GRACE_MS)
         assert await active(bed) == 1
         admission = await bed.get(Admission, admission_identity(quota_policy_id, execution_id))
-        assert admission.settle_at is None
+        assert admission.is_confirmed
 
     async def test_an_admission_of_another_policy_is_taken_back(self, bed: Bed) -> None:
         """A slot granted by a quota policy other than the execution's own is freed after a grace period.

@@ -59,6 +59,8 @@ class Timers:
                 await sweep(self._engine, duty, upto=upto)
                 has_changed |= before != await self._progress(duty, upto)
                 first = await read(duty.index, duty.scope, after=(upto, _LAST_MEMBER), limit=1)
+            if duty.is_recheck:
+                continue
             # Read more entries, because the first ones may be the expiry times of leases that will be
             # renewed.
             if first and duty.timers and running:

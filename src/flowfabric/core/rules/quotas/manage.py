@@ -79,6 +79,10 @@ INSTANTS_PER_SHARE_MAX: Final = 128
 
 ADMISSION_GRACE_MS: Final = 30_000
 """How long a quota slot stays reserved for an execution that was admitted but has not been claimed."""
+ADMISSION_CHECK_MS: Final = 60_000
+"""The interval at which a slot in use is checked, because a failover can lose its release."""
+RECLAIMS_CHECKED_MAX: Final = 100
+"""The number of lease epochs after an admission's own in which its pending release is looked for."""
 
 KEY_KEPT_MS: Final = 60_000
 """How long an idle quota key's record is kept after its rate-limit window has passed.
@@ -342,7 +346,8 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
             quota.revision += 1
         _split_quota(work, quota)
     if admission is not None and is_still_in_use:
-        work.add(replace(admission, is_superseded=True, settle_at=None))
+        check_at = work.now + ADMISSION_CHECK_MS
+        work.add(replace(admission, is_superseded=True, is_confirmed=True, settle_at=check_at))
     work.add(
         Admission(
             quota_policy_id=quota.quota_policy_id,
@@ -508,7 +513,7 @@ def forget_pending_release(work: Work, args: ForgetPendingReleaseArgs) -> Settle
 
 @rule(SettleAdmissionArgs, subject=no_subject, reads=lambda args: (key_for(Admission, args.admission_id),))
 def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
-    """Confirm an admission that a claim has used, or release an unused admission after its grace period.
+    """Confirm an admission that a claim uses, or release one that is unused or whose release was lost.
 
     The commit checks the execution's version, so a concurrent claim that uses the admission wins.
     """
@@ -521,12 +526,10 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
     # The admission must belong to the execution's own quota policy. An admission under any other policy would
     # not be released when the execution ends.
     is_own = execution is not None and execution.quota_id == admission.quota_policy_id
-    if (
-        execution is not None
-        and is_own
-        and admission.round in (execution.admitted_round, execution.stopping_round)
-    ):
-        work.edit(admission).settle_at = None
+    is_claimed = execution is not None and is_own and admission.round == execution.admitted_round
+    if is_claimed or _is_stopping(work, execution, admission):
+        admission = work.edit(admission)
+        admission.is_confirmed, admission.settle_at = True, work.now + ADMISSION_CHECK_MS
         return Settled(action="confirmed")
     grant = None if execution is None else execution.grant
     if grant is not None and grant.expires_at > work.now:
@@ -537,6 +540,16 @@ def settle_admission(work: Work, args: SettleAdmissionArgs) -> Settled:
         raise errors.StoreCorrupt(record=key_for(QuotaPolicy, quota_identity(admission.quota_policy_id)))
     _remove_admission(work, quota, admission)
     return Settled(action="released")
+
+
+def _is_stopping(work: Work, execution: Execution | None, admission: Admission) -> bool:
+    """Return whether an admission has a pending release, because its handler has outlived its lease."""
+    if execution is not None and execution.stopping_round is None and not admission.is_superseded:
+        return False
+    epochs = range(admission.round, admission.round + RECLAIMS_CHECKED_MAX + 1)
+    releases = work.read_all(PendingRelease, [f"{admission.admitted_id}/{epoch}" for epoch in epochs])
+    own = admission.quota_policy_id, admission.round
+    return any((release.quota_policy_id, release.round) == own for release in filter(None, releases))
 
 
 @rule(CorrectQuotaCounterArgs, subject=no_subject, reads=lambda args: (quota_subject(args),))
