@@ -231,6 +231,10 @@ class ExecutionCursor(msgspec.Struct):
             )
         return cls(parts[1], int(parts[2]), parts[3], int(parts[4] or 0))
 
+    def move_to(self, attempt_index: int, frame_id: str) -> None:
+        """Move the cursor past a frame."""
+        self.attempt_index, self.frames = attempt_index, frame_id
+
     def __str__(self) -> str:
         steps = f".{self.steps_since}" if self.steps_since else ""
         return f"{self.events}.{self.attempt_index}.{self.frames}{steps}"
@@ -262,6 +266,8 @@ class RunSource:
         self._execute = execute
         self._execution_id = execution_id
         self._position = position
+        self._attempt_index: int | None = None
+        """The attempt being read. The cursor stays at its last frame, whose time ``_rewind`` needs."""
         self._timeline = Timeline(self._frames)
         self._sent: dict[str, Any] = {"note": {}, "progress": None, "state": None}
         self._notes: dict[str, Any] = {}
@@ -327,43 +333,87 @@ class RunSource:
         ]
         if values[1].value is None:
             self._sent["progress"] = None
-        return sorted((one for one in values if one.value != self._sent[one.name]), key=attrgetter("after"))
+        if not _changed_notes(self._sent["note"], self._notes):
+            self._sent["note"] = self._notes  # Later reads need not compare them again.
+        return sorted(filter(self._is_unsent, values), key=attrgetter("after"))
+
+    def _is_unsent(self, change: Change) -> bool:
+        sent = self._sent[change.name]
+        return change.value is not sent if change.name == "note" else bool(change.value != sent)
 
     def _message_of(self, change: Change) -> Message:
         """Record a value as sent, and return its message. That of the notes has only the changed notes."""
         previous, content = self._sent[change.name], change.value
         self._sent[change.name] = content
         if change.name == "note":
-            names = previous | content
-            content = {name: content.get(name) for name in names if content.get(name) != previous.get(name)}
+            content = _changed_notes(previous, content)
         return Message(change.name, content, self.cursor)
 
     async def _frames(self, view: RunView) -> Page:
         """Return the next frames, moving to the next attempt when the current attempt's stream is closed."""
-        position = self._position
+        position, index = self._position, self._attempt_index
+        if index is None or index >= view.total_attempt_count:
+            await self._rewind(view)
+            index = position.attempt_index
         while True:
             page = await self._execute(
                 TailFramesArgs(
                     execution_id=self._execution_id,
-                    attempt_index=position.attempt_index,
-                    after=StreamCursor(position.frames),
+                    attempt_index=index,
+                    after=StreamCursor(position.frames) if index == position.attempt_index else BEGINNING,
                     count_limit=FRAME_ROWS,
                 )
             )
-            has_next_attempt = position.attempt_index + 1 < view.total_attempt_count
+            has_next_attempt = index + 1 < view.total_attempt_count
             if page.frames or not page.is_closed or not has_next_attempt:
                 break
-            position.attempt_index, position.frames = position.attempt_index + 1, BEGINNING.value
+            index += 1
+        self._attempt_index = index
         entries = [
             Entry(
-                Moment(int(frame.id.partition("-")[0]), position.attempt_index, AMONG_FRAMES),
+                Moment(int(frame.id.partition("-")[0]), index, AMONG_FRAMES),
                 "frame",
-                frame_message(frame, position.attempt_index, "").content,
-                partial(setattr, position, "frames", frame.id),
+                frame_message(frame, index, "").content,
+                partial(position.move_to, index, frame.id),
             )
             for frame in page.frames
         ]
         return Page(entries, has_more=len(entries) >= FRAME_ROWS or has_next_attempt)
+
+    async def _rewind(self, view: RunView) -> None:
+        """Move the cursor back to the first attempt that can have frames later than the cursor's frame.
+
+        That is an earlier attempt only if a restore or a failover has undone the cursor's own. Frame ids are
+        times, so the frames written since then follow the cursor's id in any attempt.
+        """
+        position = self._position
+        index = min(position.attempt_index, max(0, view.total_attempt_count - 1))
+        frame_ms = int(position.frames.partition("-")[0])
+        while index and frame_ms:
+            earlier = await self._execute(
+                TailFramesArgs(
+                    execution_id=self._execution_id,
+                    attempt_index=index - 1,
+                    after=StreamCursor(position.frames),
+                    count_limit=1,
+                )
+            )
+            if earlier.closed_at is None or earlier.closed_at <= frame_ms:
+                break
+            index -= 1
+        position.attempt_index = index
+
+
+def _changed_notes(previous: dict[str, Any], notes: dict[str, Any]) -> dict[str, Any]:
+    """Return the notes that differ as JSON, in which ``false`` is not ``0``. A removed note is None."""
+    if previous is notes:
+        return {}
+    names = previous | notes
+    return {
+        name: notes.get(name)
+        for name in names
+        if exact_text(notes.get(name)) != exact_text(previous.get(name))
+    }
 
 
 def _frame_position(frame: Entry) -> tuple[int, ...]:

@@ -8,6 +8,7 @@ from flowfabric import FlowFabric, Retry, SyncTask, Task, errors, sync
 from flowfabric.contracts import ListStepsArgs, ReadNotesArgs, SummaryMode
 from flowfabric.server import ServerOptions, Service
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.engine.losses import losing
 from tests.server.live import Follower
 from tests.simulations import everywhere, exact_instants
 
@@ -158,3 +159,33 @@ def test_a_plain_handler_writes_notes_and_a_rolling_summary():
         assert "event: ended\n" in list(run.follow().as_sse())[-1]
         assert run.result() == run.notes() == {"phase": "drafting"}
         assert (run.summary(), run.summary(attempt=1)) == ({"pages": 2, "title": "Tides"}, None)
+
+
+async def test_a_follower_gets_a_note_that_changes_from_zero_to_false(ff, sim):
+    @ff.handler
+    async def report(task: Task):
+        for value in (0, False, [1], [True]):
+            await task.note(value=value)
+            await task.sleep(1)
+
+    notes = await named("note", (await ff.submit(report)).follow())
+    assert repr([note["value"] for note in notes]) == "[0, False, [1], [True]]"
+
+
+@pytest.mark.parametrize("attempts", [1, 3, 4])
+async def test_a_follower_that_resumes_after_a_restore_gets_every_new_frame(ff, sim, attempts):
+    outcomes = [False, False, True, *[False] * (attempts - 1), True]
+
+    @ff.handler(retries=5)
+    async def report(task: Task):
+        await task.emit("part", len(outcomes))
+        if not outcomes.pop(0):
+            raise OSError
+
+    run = await ff.submit(report, delay=1)
+    async with losing(sim.engine):
+        *_, cursor = [update.cursor async for update in run.follow() if update.name == "frame"]
+    sim._clock.advance(1_000)
+    await run.result()
+    frames = await named("frame", run.follow(after=cursor))
+    assert [frame["payload"] for frame in frames] == list(range(attempts, 0, -1))
