@@ -234,7 +234,7 @@ class StoreOverloaded(StoreUnreachable):
 
 
 class CodecUnavailable(StoreUnreachable):
-    """A codec could not decode a value. Check its bucket or key service, then try again."""
+    """A codec could not encode or decode a value. Check its bucket or key service, then try again."""
 
 
 class StoreTimeout(StoreError, retryable=True):

@@ -408,3 +408,19 @@ async def test_a_reason_is_withheld_whatever_its_message_begins_with(sim, ff):
     await sim.settle()
     sentence = (await explain(ff, run)).sentence
     assert ("Held back" in sentence, "hush" in sentence) == (True, False)
+
+
+async def test_a_submitter_gets_a_retryable_error_in_an_outage(sim, ff, bucket):
+    bucket.write_errors.append(error := OSError("down"))
+    with pytest.raises(errors.CodecUnavailable, match="offload") as raised:
+        await ff.submit("echo", LARGE)
+    assert (raised.value.__cause__, await ff.runs().count()) == (error, 0)
+
+
+async def test_a_sweep_reports_an_outage_of_its_bucket(sim, bucket, monkeypatch):
+    def names():
+        raise OSError("down")
+
+    monkeypatch.setattr(bucket, "names", names)
+    with pytest.raises(errors.CodecUnavailable, match="OSError: down"):
+        await sweep(sim.engine.store, bucket)

@@ -24,7 +24,7 @@ from flowfabric.core.records import RECORD_TYPES
 from flowfabric.engine import blob_sweeps
 from flowfabric.engine.blob_sweeps import Swept, sweep
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.errors import IdempotencyConflict, InvalidInput
+from flowfabric.errors import CodecUnavailable, IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.task.journal.fingerprints import digest_of, fingerprint_of_inputs
 from flowfabric.testing import simulate
@@ -264,7 +264,7 @@ async def test_if_encode_fails_nothing_is_submitted_and_a_step_is_not_repeated()
 
     async with ff, ff.worker():
         codec.faults["encode"].append(ConnectionError("down"))
-        with pytest.raises(ConnectionError):
+        with pytest.raises(CodecUnavailable, match="ConnectionError"):
             await ff.submit_many(main, ["a", "b"])
         assert await (await ff.submit(main, "c")).result(timeout=30) == "x" * 20
     assert calls == [1]

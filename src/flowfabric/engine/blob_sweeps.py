@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
@@ -24,9 +24,13 @@ from flowfabric.engine.operations.lists import load_one, load_records
 from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from flowfabric.codec import Offload
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.stores.base import Store
+
+R = TypeVar("R")
 
 PAGE: Final = 32
 DAY_MS: Final = 86_400_000
@@ -61,6 +65,7 @@ async def sweep(store: Store, offload: Offload) -> Swept:
 
     Raises:
         InvalidInput: the blobs were last swept for another store.
+        CodecUnavailable: the bucket failed.
         StoreError: a record could not be read; nothing was removed.
     """
     last, ring = await _last_sweep(offload), await load_one(store, Keyring, KEYRING_ID)
@@ -70,16 +75,30 @@ async def sweep(store: Store, offload: Offload) -> Swept:
             "its own. If this is the right store, delete sweep.json beside the blobs.",
             field="codec",
         )
-    names = await _threads.run(offload.names)
+    names = await _in_bucket(offload.names)
     now = await store.now()
     unreferenced = names - await _references(store)
     marked_at = {name: last.marked_at.get(name, last.swept_at) for name in unreferenced & last.unreferenced}
     removed = {name for name, at in marked_at.items() if at + AGE_MS_MIN <= now}
-    await _threads.run(offload.remove, removed)
+    await _in_bucket(offload.remove, removed)
     waiting = {name: at for name, at in marked_at.items() if name not in removed}
     record = LastSweep(now, (ring.store_id,), frozenset(unreferenced - removed), waiting)
-    await _threads.run(offload.write_sweep, msgspec.json.encode(record))
+    await _in_bucket(offload.write_sweep, msgspec.json.encode(record))
     return Swept(referenced=len(names - unreferenced), marked=len(record.unreferenced), removed=len(removed))
+
+
+async def _in_bucket(call: Callable[..., R], *arguments: object) -> R:
+    """Call a method of ``Offload`` in a thread, and report its driver's errors as an outage."""
+    try:
+        return await _threads.run(call, *arguments)
+    except (errors.FlowFabricError, ImportError):
+        raise
+    except Exception as error:
+        raise errors.CodecUnavailable(
+            f"The blobs could not be swept ({type(error).__name__}: {error}). Check their bucket or folder, "
+            "then try again.",
+            codec="offload",
+        ) from error
 
 
 def _names_of(ring: Keyring) -> set[str]:
@@ -88,7 +107,7 @@ def _names_of(ring: Keyring) -> set[str]:
 
 
 async def _last_sweep(offload: Offload) -> LastSweep:
-    data = await _threads.run(offload.read_sweep)
+    data = await _in_bucket(offload.read_sweep)
     with suppress(msgspec.DecodeError):  # A sweep that was interrupted while it wrote does not count.
         return msgspec.json.decode(data or b"{}", type=LastSweep)
     return LastSweep()

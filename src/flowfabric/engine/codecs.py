@@ -8,7 +8,7 @@ whoever reads it gets that error. One such payload therefore does not fail a rep
 
 Any other error of a codec is an *outage*. It fails the call with ``CodecUnavailable`` if a handler makes the
 call, or if the caller is ``reading_values``. Other callers may want only a run's state, so their payloads
-stay as they are too.
+stay as they are too. An outage while a client encodes is ``CodecUnavailable`` as well.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class Codecs:
         for name, codec in self._codecs.items():
             if _is_left_as_it_is(codec, body):
                 continue
-            if (changed := await self._call(name, "encode", body)) is not None:
+            if (changed := await self._apply(name, "encode", body)) is not None:
                 body = changed
                 names.append(name)
         if not names:
@@ -181,7 +181,7 @@ class Codecs:
 
     async def digest(self, data: bytes) -> bytes:
         """Return a SHA-256 digest of plain data, which is keyed if a codec hides values."""
-        keyed = None if self._digesting is None else await self._call(self._digesting, "digest", data)
+        keyed = None if self._digesting is None else await self._apply(self._digesting, "digest", data)
         return hashlib.sha256(data if keyed is None else keyed).digest()
 
     async def load_fingerprint_key(self) -> None:
@@ -320,6 +320,21 @@ class Codecs:
         if type(command) is GetExecutionResultArgs and isinstance(result, bytes):
             return (await self._decoded(result, header_of(result)) or (result,))[0]
         return await self.decode_result(result)
+
+    async def _apply(self, name: str, method_name: str, data: bytes) -> bytes | None:
+        """Call a codec's ``encode`` or ``digest``. A handler's calls get its own error, and retry it."""
+        try:
+            return await self._call(name, method_name, data)
+        except (Unencodable, errors.FlowFabricError):
+            raise
+        except Exception as error:
+            if current_guard.get() is not None:
+                raise
+            raise errors.CodecUnavailable(
+                f"The codec {name!r} could not encode a value ({type(error).__name__}). Check its bucket or "
+                "key service, then try again.",
+                codec=name,
+            ) from error
 
     async def _call(self, name: str, method_name: str, data: bytes) -> bytes | None:
         """Call a codec's method. A plain method runs in a thread, because it may block."""

@@ -173,7 +173,7 @@ class LeasedEngine:
                     raise LeaseLostInterrupt(
                         "the handler was stopped while its codec kept failing"
                     ) from error
-                self.engine.fault_log.warn(log, "a codec failed and is tried again", error)
+                self.engine.fault_log.warn(log, "a codec failed and is tried again", error.__cause__ or error)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, CODEC_PAUSE_S_MAX)
 
