@@ -357,7 +357,12 @@ class Flow:
 
         async def create(sender: Sender) -> SubmitFlowResult:
             own_id = None if idempotency_key else sender.uuid()
-            command, _ = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
+            command, ids = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
+            members = (
+                msgspec.structs.replace(member, origin=_member_id(sender.uuid(), name))
+                for member, name in zip(command.executions, ids, strict=True)
+            )
+            command = msgspec.structs.replace(command, executions=tuple(members))
             if own_id is None:
                 return await sender.execute(command)
             # A conflict can be ignored: it means that this same call submitted the flow before a crash,

@@ -374,11 +374,10 @@ class Submissions:
                 execution_id_of(sender.uuid(index), command.lock or command.quota_key)
                 for index, command in enumerate(commands)
             ]
-            if options.get("execution_id") is None:
-                commands = [
-                    replace(command, execution_id=own_id)
-                    for command, own_id in zip(commands, own_ids, strict=True)
-                ]
+            commands = [
+                replace(command, execution_id=options.get("execution_id") or own_id, origin=own_id)
+                for command, own_id in zip(commands, own_ids, strict=True)
+            ]
             created, outcomes = [], await _execute_in_order(sender.execute_many, commands)
             for outcome, own_id in zip(outcomes, own_ids, strict=True):
                 if isinstance(outcome, FlowFabricError) and is_many:

@@ -146,6 +146,11 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The digests of the arguments, if the engine cannot compute them: the input is coded, or has a set."""
     deadline_ms: DurationMs | None = None
     """The duration from which ``execution_deadline_at`` was computed, if any. A replay or a fork gets it."""
+    origin: OptionalName = ""
+    """A unique name for the handler's call that submits the execution, the same if a restore repeats it.
+
+    If given, the step keys derive from it, and not from the execution's id and time of creation.
+    """
 
     @property
     def overlaps(self) -> bool:

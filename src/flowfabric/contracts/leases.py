@@ -342,6 +342,8 @@ class ClaimedWork(Value):
     state_revision: str = ""
     """The revision of the lock's state, or an empty string if the lock has no state."""
     created_at: TimestampMs = 0
+    key_seed: str = ""
+    """What replaces the id and creation time in ``idempotency_key``, if the execution has an origin."""
     input_name: str = ""
     """The parameter that a plain input was given for, if it was given by name."""
     input_revision: Amount = 0
@@ -362,7 +364,10 @@ class ClaimedWork(Value):
         """The prefix of all ids that must be the same in every run of the current journal.
 
         An id can be used again after its execution is gone, so the time of creation is part of it.
+        An execution that a restore can cause to be created again has a seed instead.
         """
+        if self.key_seed and self.journal_format >= FORMAT_4:
+            return f"{self.key_seed}/{self.generation}"
         key = f"{self.execution_id}/{self.generation}"
         return f"{key}.{self.created_at}" if self.journal_format >= FORMAT_4 else key
 

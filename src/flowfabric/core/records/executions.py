@@ -546,6 +546,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The id of the bulk action that made the latest replay, so that this action does not match it again."""
     delayed_until: int | None = None
     """The start time for which the execution was still waiting when it ended. A replay waits for it too."""
+    key_seed: str = ""
+    """The digest from which the step keys derive, if the execution has an origin; see ``core.origins``."""
 
     def __post_init__(self) -> None:
         if self.tags:

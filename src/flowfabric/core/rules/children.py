@@ -45,6 +45,7 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase, PublicState, TerminalOutcome
 from flowfabric.core.events import Family
+from flowfabric.core.origins import seed_under
 from flowfabric.core.records import (
     Blocker,
     ChildGroup,
@@ -144,7 +145,8 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         # An open child may hold its lock or be queued for it, so the siblings before it may need it to end.
         open_ticket = "" if child is None or is_terminal(child) else child.ticket
         if child is None:
-            child = _create(work, parent, creation, detach=args.detach)
+            origin = seed_under(parent, parent.journal_generation, args.name, args.ordinal, position)
+            child = _create(work, parent, replace(creation, origin=origin), detach=args.detach)
         elif child.parent is None or child.removing_since is not None:
             raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
         elif _has_succeeded(child) or not _run_again(work, parent, group, child, creation):

@@ -16,6 +16,7 @@ from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.core.coded_payloads import Parts, coded_header, wrap_parts
 from flowfabric.core.instants import shown_time
 from flowfabric.core.merges import inherited_overlap
+from flowfabric.core.origins import seed_under
 from flowfabric.core.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
 from flowfabric.core.rules.declarations import declarations_key, with_declaration
@@ -73,6 +74,8 @@ def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> Non
         created = add_execution(work, declared)
     created = created or add_execution(work, replace(declared, policy=None))
     created.hook_of, created.overlap = execution.execution_id, inherited_overlap(execution)
+    # The hook's input has the time of the failure, so it is left out of the seed.
+    created.key_seed = seed_under(execution, FAILED, ending.generation or 0)
 
 
 def has_open_hook(work: Work, execution: Execution) -> bool:

@@ -39,6 +39,7 @@ from flowfabric.core.commands import (
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
 from flowfabric.core.merges import key_window_ms
+from flowfabric.core.origins import key_seed_of
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
@@ -177,6 +178,8 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     """
     execution = checked_execution(work, args)
     execution.input_name, execution.has_computed_lock = args.input_name, args.has_computed_lock
+    if args.origin:
+        execution.key_seed = key_seed_of(args)
     if args.lock is not None:
         execution.lock = LockUse(
             name=args.lock, request_number=work.now, is_handler_lock=args.is_handler_lock

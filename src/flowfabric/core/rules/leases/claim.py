@@ -460,6 +460,8 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
             suits_any_empty_lock=former is not None and suits_any_empty_lock(execution, former),
             stale_quota_key=execution.quota_key if execution.has_stale_quota_key else None,
         )
+    if execution.key_seed:
+        claim = replace(claim, key_seed=execution.key_seed)
     if (use := execution.lock) is not None:
         claim = replace(claim, lock=use.name, state_revision=use.revision or "")
     has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None

@@ -91,7 +91,7 @@ def tick(work: Work, schedule: Schedule) -> None:
     """Queue and submit the due runs, and set the next tick's time. ``schedule`` must be an editable copy."""
     queue_due_times(work, schedule)
     overlaps = schedule.timing.overlap is Overlap.ALLOW
-    schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps)
+    schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps, is_regular=True)
     schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
     if ready or also_ready:
         # More runs are ready, so the next tick is due immediately. Use a different ``due_at`` than before,
@@ -195,7 +195,7 @@ def _waits_for_worker(execution: Execution) -> bool:
 
 
 def _submit_queued(
-    work: Work, schedule: Schedule, queue: RunQueue, *, overlaps: bool
+    work: Work, schedule: Schedule, queue: RunQueue, *, overlaps: bool, is_regular: bool = False
 ) -> tuple[RunQueue, int]:
     """Submit the queued runs that are allowed to start.
 
@@ -222,7 +222,7 @@ def _submit_queued(
             break
         times = times[1:]
         try:
-            run = submit_run(work, schedule, at)
+            run = submit_run(work, schedule, at, is_regular=is_regular)
         except (errors.LaneClosed, errors.NotFound, errors.InvalidInput, errors.Contention) as refusal:
             omit(work, schedule, SKIPPED, (at,), str(refusal))
             continue
@@ -244,8 +244,12 @@ def triggered_id(work: Work, schedule: Schedule) -> str:
     return _execution_id(schedule, 0, work.envelope.request_id)
 
 
-def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") -> ScheduledRun:
+def submit_run(
+    work: Work, schedule: Schedule, at: int, execution_id: str = "", *, is_regular: bool = False
+) -> ScheduledRun:
     """Submit the run for a scheduled time. By default, its execution id is derived from that time.
+
+    Only a restore repeats a regular run, so its id is its origin. A backfill may reuse an id for new work.
 
     Raises:
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: see ``create_execution``.
@@ -273,6 +277,7 @@ def submit_run(work: Work, schedule: Schedule, at: int, execution_id: str = "") 
     submission = replace(
         submission,
         execution_id=run.execution_id,
+        origin=run.execution_id if is_regular else "",
         tags=tags,
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
     )
