@@ -63,6 +63,8 @@ class ReserveIdempotencyKeyArgs(Command[KeyReserved]):
 
     If the declaration rejects the submission's input, the idempotency key is not reserved.
     """
+    keyed_ids: tuple[str, ...] = ()
+    """Executions that were submitted with the key. One may have outlived a reservation lost in a failover."""
 
 
 class SettleReservationArgs(Command[Settled]):

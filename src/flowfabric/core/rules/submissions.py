@@ -39,7 +39,7 @@ from flowfabric.core.commands import (
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
 from flowfabric.core.merges import key_window_ms
-from flowfabric.core.origins import key_seed_of
+from flowfabric.core.origins import compared_input, key_seed_of
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
@@ -391,7 +391,9 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             opened.created_at, opened.closing_at = work.now, None
         return KeyReserved(execution_id=bound.execution_id)
     declared_digest = _declared_digest(work, args, checks_input=True)
-    if args.submission is not None:
+    survivor = _survivor(work, args) if args.keyed_ids else None
+    execution_id = args.execution_id if survivor is None else survivor.execution_id
+    if args.submission is not None and survivor is None:
         # Refuse now what would refuse the execution, so that a corrected request finds its key free.
         submission = with_declaration(work, without_input_check(args.submission))
         refuse_submission_in_lane(find_lane(work, args.namespace, submission.lane_id))
@@ -404,7 +406,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             partition_tag=identity.partition("/")[0],
             namespace=args.namespace,
             idempotency_key=args.idempotency_key,
-            execution_id=args.execution_id,
+            execution_id=execution_id,
             digest=args.digest,
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
             call_digests=calls,
@@ -415,7 +417,32 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             expires_at=min(work.now + max(args.window_ms, KEY_RESERVATION_GRACE_MS), SAFE_INTEGER_MAX),
         )
     )
-    return KeyReserved(execution_id=args.execution_id)
+    return KeyReserved(execution_id=execution_id)
+
+
+def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
+    """Return the execution to which a key would still be bound, had a failover not lost the reservation.
+
+    Raises:
+        IdempotencyConflict: it has another kind or input. The digest of its options is lost.
+    """
+    for execution in filter(None, work.read_all(Execution, args.keyed_ids)):
+        has_key = (execution.namespace, execution.idempotency_key) == (args.namespace, args.idempotency_key)
+        # A replay does not bind a key again that has expired in the meantime.
+        if not has_key or execution.removing_since is not None or execution.replay_count:
+            continue
+        if is_terminal(execution) and (execution.keyed_until or 0) <= work.now:
+            continue
+        given, payload = args.submission, work.read(Payload, execution.execution_id)
+        is_merged = execution.overlap is not None and execution.overlap.submissions > 1
+        if given is not None and payload is not None and not (is_merged or execution.input_revision):
+            stored = execution.execution_kind, compared_input(payload.data, execution.payload_encoding)
+            if stored != (given.execution_kind, compared_input(given.input_payload, given.payload_encoding)):
+                raise errors.IdempotencyConflict(
+                    idempotency_key=args.idempotency_key, execution_id=execution.execution_id
+                )
+        return execution
+    return None
 
 
 def _given_digest(args: ReserveIdempotencyKeyArgs) -> bytes:

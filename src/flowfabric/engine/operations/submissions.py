@@ -4,10 +4,15 @@ The key and the execution are in different partitions, so this takes two commits
 only the reservation. Repeating the request then creates the execution; otherwise a background duty frees the
 key. The second commit checks the reservation, so nothing is created under a key that has been freed in the
 meantime.
+
+A failover of one shard can lose a reservation whose execution survives in another shard. On a store with
+shards, the executions that have the key are therefore looked up first.
 """
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -15,7 +20,10 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult
 from flowfabric.core.commands import RebindIdempotencyKeyArgs, ReserveIdempotencyKeyArgs
+from flowfabric.core.filters import key_term
+from flowfabric.core.indexes import TAGGED, index_scope
 from flowfabric.core.policies import idempotency_window_ms
+from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.declarations import without_input_check
 from flowfabric.core.rules.submissions import request_digest
 from flowfabric.engine.operations.registry import operation
@@ -25,6 +33,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
+    from flowfabric.engine.context import Context
 
 R = TypeVar("R")
 
@@ -33,6 +42,10 @@ TRIES_MAX: Final = 3
 
 Another try is needed if the reservation is lost before the execution is created.
 """
+LOOKUP_S: Final = 1.0
+"""How long the lookup of a key may take. It reads all shards, and one that is down must not stop the rest."""
+_SPREAD_KEYS: Final = tuple(key_for(Execution, f"{{fp:{number}}}:") for number in range(16))
+"""Keys that a store with shards does not keep all in its first shard."""
 
 
 class Decider(Protocol):
@@ -50,8 +63,22 @@ def has_key(args: CreateExecutionArgs) -> bool:
     return bool(args.idempotency_key)
 
 
+@operation(CreateExecutionArgs, applies=has_key)
+async def create_with_key(
+    engine: Context, args: CreateExecutionArgs, envelope: Envelope
+) -> CreateExecutionResult:
+    """Look up the latest execution with the key if the store has shards; see ``create_once``."""
+    rows = []
+    if any(map(engine.store.place_of, _SPREAD_KEYS)):
+        scope = index_scope(args.namespace, key_term(args.idempotency_key or ""))
+        with suppress(errors.StoreError, TimeoutError):
+            async with asyncio.timeout(LOOKUP_S):
+                rows = await engine.store.read_index(TAGGED, scope, limit=1, descending=True)
+    return await create_once(engine, args, envelope, keyed_ids=tuple(member for _, member in rows))
+
+
 async def create_once(
-    engine: Decider, args: CreateExecutionArgs, envelope: Envelope
+    engine: Decider, args: CreateExecutionArgs, envelope: Envelope, *, keyed_ids: tuple[str, ...] = ()
 ) -> CreateExecutionResult:
     """Create the execution, unless its idempotency key already belongs to an execution.
 
@@ -67,6 +94,7 @@ async def create_once(
         digest=request_digest(args),
         window_ms=idempotency_window_ms(args.policy),
         submission=args,
+        keyed_ids=keyed_ids,
     )
     # The command that reserves the key validates the input, so it need not be validated again.
     args = without_input_check(args)
@@ -90,6 +118,3 @@ async def create_once(
         )
         await engine.execute(rebinding, namespace=envelope.namespace)
     return created
-
-
-operation(CreateExecutionArgs, applies=has_key)(create_once)
