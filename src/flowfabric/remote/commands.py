@@ -1,6 +1,8 @@
 """Batching commands into HTTP requests, and delivering each command's own result.
 
 - Commands issued in one iteration of the event loop share a request, up to the request's size limits.
+- The commands of one ``execute_many`` reach the server in order: if they need several requests, each is sent
+  after the response to the previous one.
 - The client gives every command a request id, so it can safely resend a command whose response was lost.
 - When a batch is rejected as a whole, the command at fault is unknown. The batch is split in half and each
   half is resent, until the rejected command is alone in its request.
@@ -63,6 +65,8 @@ class PendingCommand(msgspec.Struct, eq=False):
     answer: asyncio.Future[Any]
     caller: Any = None
     """The context of the span that issued the command, if tracing is enabled."""
+    series: object = None
+    """An object shared by the commands that must reach the server in order, if there are any."""
 
 
 class RequestTracing(Protocol):
@@ -91,6 +95,7 @@ class Commands:
         self._tracing = tracing
         self._queue: list[PendingCommand] = []
         self._senders: set[asyncio.Task[None]] = set()
+        self._series_in_flight: set[object] = set()
         self._is_closing = False
 
     def open(self) -> None:
@@ -109,7 +114,9 @@ class Commands:
         _cut_off(self._queue)
         self._queue = []
 
-    async def send(self, command: Command[Any], request_id: str, namespace: str | None) -> Any:
+    async def send(
+        self, command: Command[Any], request_id: str, namespace: str | None, series: object = None
+    ) -> Any:
         """Send a command, batched with others that are issued at the same time, and return its result.
 
         Raises:
@@ -117,9 +124,8 @@ class Commands:
         """
         kind = type(command)
         body = {"operation": operation_name(kind), "command": command, "request_id": request_id}
-        queued = PendingCommand(
-            kind, pack(body, MSGPACK), namespace, asyncio.get_running_loop().create_future(), self._caller()
-        )
+        answer = asyncio.get_running_loop().create_future()
+        queued = PendingCommand(kind, pack(body, MSGPACK), namespace, answer, self._caller(), series)
         self._queue.append(queued)
         if sum(not sender.done() for sender in self._senders) < REQUESTS_MAX:
             sender = asyncio.get_running_loop().create_task(self._send_queued())
@@ -138,10 +144,11 @@ class Commands:
         # Yield to the event loop first. With an eager task factory, this task would otherwise send the first
         # command before the rest of its batch is queued.
         await asyncio.sleep(0)
-        while self._queue:
+        # The rest of a series that is in flight is left to the sender that awaits its response.
+        while ready := [queued for queued in self._queue if queued.series not in self._series_in_flight]:
             batch: list[PendingCommand] = []
-            namespace, size = self._queue[0].namespace, 0
-            for queued in self._queue:
+            namespace, size = ready[0].namespace, 0
+            for queued in ready:
                 if queued.namespace == namespace:
                     size += len(queued.data)
                     if batch and (size > BYTES_MAX or len(batch) == COMMANDS_MAX):
@@ -149,11 +156,15 @@ class Commands:
                     batch.append(queued)
             taken = set(map(id, batch))
             self._queue = [queued for queued in self._queue if id(queued) not in taken]
+            series = {queued.series for queued in batch} - {None}
+            self._series_in_flight |= series
             try:
                 await self._send(batch, namespace)
             except asyncio.CancelledError:
                 _cut_off(batch)
                 raise
+            finally:
+                self._series_in_flight -= series
 
     async def _send(self, batch: list[PendingCommand], namespace: str | None) -> None:
         """Send a batch of commands from one namespace, and resolve each command's future."""

@@ -48,23 +48,27 @@ class CoreHandler:
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
         """Send one command. The server determines the caller's identity from the API token."""
-        check(command)
-        return await self._engine.send(command, options.get("request_id"), options.get("namespace"))
+        return await self._send(command, options.get("request_id"), options.get("namespace"))
 
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        """Send several commands, and return each command's result or error."""
+        """Send several commands in order, and return each command's result or error."""
         ids, namespace = options.get("request_ids"), options.get("namespace")
         pairs = list(zip(commands, [None] * len(commands) if ids is None else ids, strict=True))
-        tasks = [
-            self.execute(command, request_id=request_id, namespace=namespace) for command, request_id in pairs
-        ]
+        series = object()
+        tasks = [self._send(command, request_id, namespace, series) for command, request_id in pairs]
         results: list[Any] = await asyncio.gather(*tasks, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, Exception):
                 raise result
         return results
+
+    async def _send(
+        self, command: Command[R], request_id: str | None, namespace: str | None, series: object = None
+    ) -> R:
+        check(command)
+        return await self._engine.send(command, request_id, namespace, series)
 
 
 class HttpEngine(Subscribing, BaseEngine):
@@ -160,14 +164,20 @@ class HttpEngine(Subscribing, BaseEngine):
         )
         return response.content
 
-    async def send(self, command: Command[R], request_id: str | None, namespace: str | None) -> R:
-        """Send a command directly to the server, bypassing the layers."""
+    async def send(
+        self, command: Command[R], request_id: str | None, namespace: str | None, series: object = None
+    ) -> R:
+        """Send a command directly to the server, bypassing the layers.
+
+        Commands with the same ``series`` object reach the server in order, except for long polls.
+        """
         self._require_running()
-        is_long_poll = type(command) in LONG_POLLS
-        result: R = await (self._commands.send_alone if is_long_poll else self._commands.send)(
-            command,
-            request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
-            self.namespace if namespace is None else namespace,
+        request_id = request_id or f"{self._request_prefix}-{next(self._request_numbers)}"
+        namespace = self.namespace if namespace is None else namespace
+        result: R = await (
+            self._commands.send_alone(command, request_id, namespace)
+            if type(command) in LONG_POLLS
+            else self._commands.send(command, request_id, namespace, series)
         )
         return result
 

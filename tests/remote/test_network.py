@@ -1,0 +1,83 @@
+"""An app gets the same results through a server as on the store, even if the network loses or delays data."""
+
+from functools import partialmethod
+
+import httpx
+import pytest
+
+from flowfabric import Debounce, FlowFabric
+from flowfabric.remote import HttpEngine
+from flowfabric.remote.commands import COMMANDS_MAX
+from flowfabric.server import ServerOptions, Service, make_app
+from tests.worker.stage import working
+
+pytestmark = pytest.mark.realtime
+
+PATIENCE_S = 20
+
+
+class Network(httpx.ASGITransport):
+    """Passes requests to a server. A hook handles the next request that contains its text."""
+
+    def __init__(self, app):
+        super().__init__(app)
+        self.hooks = {}
+
+    async def handle_async_request(self, request):
+        send = super().handle_async_request
+        for text in self.hooks:
+            if text.encode() in request.url.raw_path + request.content:
+                return await self.hooks.pop(text)(lambda: send(request))
+        return await send(request)
+
+    def lose_reply(self, text, meanwhile=None):
+        async def hook(send):
+            await send()
+            if meanwhile is not None:
+                await meanwhile()
+            raise httpx.ReadError("reset")
+
+        self.hooks[text] = hook
+
+
+@pytest.fixture
+async def local():
+    """An app on the server's own store."""
+    async with FlowFabric("memory://") as app:
+        yield app
+
+
+@pytest.fixture
+async def network(local, monkeypatch):
+    service = Service(local.engine, ServerOptions())
+    network = Network(make_app(service))
+    monkeypatch.setattr(HttpEngine, "__init__", partialmethod(HttpEngine.__init__, transport=network))
+    monkeypatch.setattr("flowfabric.remote.connection.RETRY_PAUSES_S", (0, 0, 0))
+    yield network
+    service.close()
+    assert not network.hooks
+
+
+@pytest.fixture
+async def remote(network):
+    async with FlowFabric("http://localhost") as app:
+        yield app
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "size"), [(COMMANDS_MAX + 2, 1), (5, 400_000)])
+async def test_submissions_that_need_several_requests_keep_their_order(remote, network, count, size):
+    @remote.handler(lock="document", overlap=Debounce(0.5))
+    async def save(version: str) -> int:
+        return int(version.strip())
+
+    async def overtaken(send):
+        # Another caller's command is not held up, and takes as long as a request that could overtake.
+        await remote.engine.now()
+        await remote.engine.now()
+        return await send()
+
+    network.hooks["create_execution"] = overtaken
+    runs = await remote.submit_many(save, [str(number).ljust(size) for number in range(count)])
+    async with working(remote):
+        assert await runs[-1].result(PATIENCE_S) == count - 1
