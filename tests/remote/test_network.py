@@ -1,5 +1,6 @@
 """An app gets the same results through a server as on the store, even if the network loses or delays data."""
 
+import asyncio
 from functools import partialmethod
 
 import httpx
@@ -81,3 +82,23 @@ async def test_submissions_that_need_several_requests_keep_their_order(remote, n
     runs = await remote.submit_many(save, [str(number).ljust(size) for number in range(count)])
     async with working(remote):
         assert await runs[-1].result(PATIENCE_S) == count - 1
+
+
+async def test_a_feed_skips_no_event_if_the_reply_to_its_first_wait_is_lost(local, remote, network):
+    run, is_waiting = await local.submit("unserved"), asyncio.Event()
+
+    async def lose_first_event(send):
+        reply = asyncio.ensure_future(send())
+        await asyncio.wait([reply], timeout=0.05)
+        if reply.done():
+            network.hooks["tail_events"] = lose_first_event
+            return reply.result()
+        is_waiting.set()
+        await reply
+        raise httpx.ReadError("reset")
+
+    network.hooks["tail_events"] = lose_first_event
+    event = asyncio.ensure_future(anext(remote.subscribe("completion")))
+    await is_waiting.wait()
+    await run.cancel()
+    assert (await asyncio.wait_for(event, PATIENCE_S)).execution_id == run.execution_id

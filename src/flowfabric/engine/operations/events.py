@@ -119,7 +119,8 @@ class Feed(Generic[E]):
         while not self._page:
             if self._engine.notifier.closed:
                 raise StopAsyncIteration
-            await self._fetch_page(block_ms=TAIL_BLOCK_MS_MAX)
+            # Get a position before waiting. A wait from "now" that is repeated would start at a later event.
+            await self._fetch_page(block_ms=0 if self._next_cursor == FROM_NOW else TAIL_BLOCK_MS_MAX)
         event: E = self._page.popleft()
         self.cursor = event.cursor if self._page else self._next_cursor
         return event
