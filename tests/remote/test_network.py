@@ -6,7 +6,7 @@ from functools import partialmethod
 import httpx
 import pytest
 
-from flowfabric import Debounce, FlowFabric
+from flowfabric import Debounce, FlowFabric, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.remote.commands import COMMANDS_MAX
 from flowfabric.server import ServerOptions, Service, make_app
@@ -102,3 +102,25 @@ async def test_a_feed_skips_no_event_if_the_reply_to_its_first_wait_is_lost(loca
     await is_waiting.wait()
     await run.cancel()
     assert (await asyncio.wait_for(event, PATIENCE_S)).execution_id == run.execution_id
+
+
+async def test_a_replay_is_made_once_however_many_notes_are_written_before_it_is_resent(
+    local, remote, network
+):
+    starts = []
+
+    @local.handler
+    async def load(task: Task) -> None:
+        starts.append(task.execution_id)
+        for rows in range(12):
+            await task.note(rows=rows)
+
+    async with working(local), asyncio.timeout(PATIENCE_S):
+        run = await local.submit(load)
+        await run.wait()
+        network.lose_reply("replay_execution", run.wait)
+        await remote.run(run.execution_id).replay()
+        assert (await run.wait()).generation == 1
+        assert len(starts) == 2
+        await remote.run(run.execution_id).replay()
+        assert (await run.wait()).generation == 2

@@ -99,7 +99,7 @@ GRANTED_RECLAIM_COUNT_MAX = 1_000
 STREAM_RETENTION_MAXLEN = 10_000
 STREAM_READ_HARD_CAP: Final = 10_000
 EARLIER_REQUESTS_MAX = 8
-"""The number of earlier replies that a stored record remembers in order to deduplicate repeated requests.
+"""The number of earlier replies per operation that a record remembers, to deduplicate repeated requests.
 
 Only replies to non-idempotent commands are remembered. A task never has more than this number of stream
 frames in flight, so each frame is written exactly once, however many replies are lost.

@@ -45,9 +45,20 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
     if (subject := work.writes.get(key)) is not None:
         before = subject.last_request
         if before is not None and before.operation in NOT_IDEMPOTENT:
-            subject.earlier_requests = (*subject.earlier_requests, before)[-EARLIER_REQUESTS_MAX:]
+            subject.earlier_requests = _with_request(subject.earlier_requests, before)
         subject.last_request = LastRequest(request_id, _encode_outcome(rule.compact(outcome)), rule.name)
     return outcome
+
+
+def _with_request(earlier: tuple[LastRequest, ...], request: LastRequest) -> tuple[LastRequest, ...]:
+    """Append a request, and drop the oldest of the same operation if there are too many.
+
+    Each operation has its own limit, so that a handler's notes cannot evict the replay that started it.
+    """
+    alike = [index for index, other in enumerate(earlier) if other.operation == request.operation]
+    if len(alike) >= EARLIER_REQUESTS_MAX:
+        earlier = earlier[: alike[0]] + earlier[alike[0] + 1 :]
+    return (*earlier, request)
 
 
 def _is_foreign(subject: Record, work: Work) -> bool:
