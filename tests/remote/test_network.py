@@ -6,7 +6,7 @@ from functools import partialmethod
 import httpx
 import pytest
 
-from flowfabric import Debounce, FlowFabric, Task
+from flowfabric import Debounce, FlowFabric, Task, errors
 from flowfabric.remote import HttpEngine
 from flowfabric.remote.commands import COMMANDS_MAX
 from flowfabric.server import ServerOptions, Service, make_app
@@ -124,3 +124,29 @@ async def test_a_replay_is_made_once_however_many_notes_are_written_before_it_is
         assert len(starts) == 2
         await remote.run(run.execution_id).replay()
         assert (await run.wait()).generation == 2
+
+
+@pytest.mark.slow
+async def test_a_flow_whose_inputs_almost_reach_their_limit_is_submitted(remote):
+    flow = remote.flow("large")
+    for number in range(16):
+        flow.add("unserved", "x" * 520_000, name=f"part-{number}")
+    assert not (await remote.submit_flow(flow)).duplicate
+
+
+async def test_a_handler_gets_an_error_for_a_request_that_exceeds_the_servers_limit(remote, network):
+    async def refuse(_):
+        problem = {"error": "payload_too_large", "limit_bytes": 100, "route": "/v1/commands"}
+        network.hooks["unserved"] = refuse
+        return httpx.Response(413, json=problem)
+
+    @remote.handler
+    async def parent(task: Task) -> str:
+        with pytest.raises(errors.PayloadTooLarge) as refused:
+            await remote.submit("unserved")
+        return str(refused.value)
+
+    network.hooks["unserved"] = refuse
+    async with working(remote):
+        assert "the 100 bytes" in await (await remote.submit(parent)).result(PATIENCE_S)
+    network.hooks.clear()

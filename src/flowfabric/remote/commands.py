@@ -35,7 +35,7 @@ COMMANDS_MAX: Final = 256
 BYTES_MAX: Final = 1_000_000
 """The maximum total size of the commands in one request. A larger single command is sent by itself.
 
-Servers accept four times as much, but proxies allow only 1 MiB by default.
+Servers accept more, but proxies allow only 1 MiB by default.
 """
 REQUESTS_MAX: Final = 4
 """The maximum number of command requests in flight. At this limit, new commands wait in a queue."""

@@ -66,6 +66,12 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
                 "The server does not know this token. Set FF_TOKEN to a valid API token for this server."
             )
         )
+    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and problem.keys() >= {"limit_bytes", "route"}:
+        # Unlike a proxy's limit, the server's own cannot be raised, so waiting would not help.
+        return errors.PayloadTooLarge(
+            f"The request is larger than the {problem['limit_bytes']} bytes that the server accepts. Send "
+            "less at once, or store large values elsewhere and send references."
+        )
     text = (
         problem.get("message") or problem.get("error") or f"The server responded with HTTP status {status}."
     )

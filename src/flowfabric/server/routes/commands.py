@@ -22,7 +22,7 @@ from flowfabric.contracts.events import TailEventsArgs
 from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
-from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.limits import NAME_CHARS_MAX, SUBMIT_BYTES_MAX
 from flowfabric.contracts.packed import JSON, MSGPACK, pack
 from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.layers import operation_name
@@ -32,7 +32,7 @@ from flowfabric.server.live.response import EVENT_STREAM
 from flowfabric.server.permissions import as_principal, roles_for
 from flowfabric.server.problems import Refused, refused
 from flowfabric.server.routes.live import live_response
-from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, route, text, whole_number
+from flowfabric.server.routing import plain_route, route, text, whole_number
 from flowfabric.stores.notifications import format_digests
 
 if TYPE_CHECKING:
@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 COMMANDS_MAX: Final = 256
+COMMAND_BODY_BYTES: Final = 2 * SUBMIT_BYTES_MAX
+"""The size limit of a body, which leaves room for the largest flow's inputs in base64 and for its options."""
 BLOCKING_COMMANDS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
 """Commands that can block, and are therefore interrupted at shutdown."""
 WAIT_MS_MAX: Final = 30_000
@@ -100,7 +102,7 @@ def operations() -> dict[str, type[Command[Any]]]:
     roles=Role,
     returns=Any,
     path_operations=operations,
-    body_bytes_max=DATA_BODY_BYTES,
+    body_bytes_max=COMMAND_BODY_BYTES,
 )
 async def execute_command(request: ApiRequest) -> Response:
     """Execute one operation. The body is the command, and the response is its outcome."""
@@ -117,7 +119,7 @@ async def execute_command(request: ApiRequest) -> Response:
     roles=Role,
     body=CommandBatch,
     returns=BatchReply,
-    body_bytes_max=DATA_BODY_BYTES,
+    body_bytes_max=COMMAND_BODY_BYTES,
 )
 async def execute_commands(request: ApiRequest) -> Response:
     """Execute a batch of operations. Each gets its own outcome or error, in request order."""
