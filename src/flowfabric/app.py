@@ -343,7 +343,8 @@ class FlowFabric(HandlerRegistry):
             )
             return run
         [command] = await self._submissions.creations(engine, handler, [value], options)
-        return self._submissions.run(self._engine_of_runs, handler, await engine.execute(command))
+        own_id = command.execution_id if options.get("execution_id") is None else None
+        return self._submissions.run(self._engine_of_runs, handler, await engine.execute(command), own_id)
 
     @overload
     async def submit_many(

@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from flowfabric import Debounce, FlowFabric, Task, errors
+from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.remote import HttpEngine
 from flowfabric.remote.commands import COMMANDS_MAX
 from flowfabric.server import ServerOptions, Service, make_app
@@ -15,6 +16,7 @@ from tests.worker.stage import working
 pytestmark = pytest.mark.realtime
 
 PATIENCE_S = 20
+CLAIM = ClaimBatchArgs(lanes=("default",), worker_id="w", worker_instance_id="w-1", lease_ttl_ms=30_000)
 
 
 class Network(httpx.ASGITransport):
@@ -150,3 +152,24 @@ async def test_a_handler_gets_an_error_for_a_request_that_exceeds_the_servers_li
     async with working(remote):
         assert "the 100 bytes" in await (await remote.submit(parent)).result(PATIENCE_S)
     network.hooks.clear()
+
+
+@pytest.mark.parametrize("is_many", [False, True])
+@pytest.mark.parametrize("options", [{}, {"idempotency_key": "order"}, {"lock": "order", "overlap": "skip"}])
+async def test_a_resent_submission_is_no_duplicate_of_itself(local, remote, network, options, is_many):
+    async def submit():
+        if is_many:
+            return (await remote.submit_many("unserved", [1], **options))[0]
+        return await remote.submit("unserved", 1, **options)
+
+    async def claim():
+        assert (await local.engine.execute(CLAIM)).claims
+
+    network.lose_reply("create_execution", claim)
+    assert not (await submit()).duplicate
+    assert (await submit()).duplicate == bool(options)
+
+
+async def test_a_submission_with_the_id_of_an_existing_run_is_a_duplicate(remote):
+    run = await remote.submit("unserved")
+    assert (await remote.submit("unserved", execution_id=run.execution_id)).duplicate

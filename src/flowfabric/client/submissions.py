@@ -330,7 +330,9 @@ class Submissions:
             self._failed_batches.remember(commands, commands)
             raise
         runs = [
-            self.run(engine, handler, outcome) for outcome in outcomes if not isinstance(outcome, Exception)
+            self.run(engine, handler, outcome, creation.execution_id)
+            for creation, outcome in zip(creations, outcomes, strict=True)
+            if not isinstance(outcome, Exception)
         ]
         if len(runs) == len(commands):
             return runs
@@ -392,10 +394,7 @@ class Submissions:
                     raise error
                 if isinstance(outcome, Exception):
                     raise outcome
-                # An execution that this same call submitted before a crash is not a duplicate.
-                # An overlap policy may have moved it to another partition.
-                is_own = outcome.execution_id.endswith(own_id.rpartition(":")[2])
-                is_duplicate = isinstance(outcome, ExecutionDuplicate) and not is_own
+                is_duplicate = isinstance(outcome, ExecutionDuplicate) and not _is_own(outcome, own_id)
                 created.append((outcome.execution_id, is_duplicate))
             return created
 
@@ -421,11 +420,14 @@ class Submissions:
         engine: Callable[[], AnyEngine],
         handler: Handler[..., Any] | str,
         outcome: CreateExecutionResult,
+        own_id: str | None = None,
     ) -> Run[Any]:
-        """Return a handle to the submitted execution, whether it was newly created or already existed."""
-        return self.run_of(
-            engine, handler, outcome.execution_id, duplicate=isinstance(outcome, ExecutionDuplicate)
-        )
+        """Return a handle to the submitted execution, whether it was newly created or already existed.
+
+        ``own_id`` is the execution id that was generated for this call, if any.
+        """
+        is_duplicate = isinstance(outcome, ExecutionDuplicate) and not _is_own(outcome, own_id)
+        return self.run_of(engine, handler, outcome.execution_id, duplicate=is_duplicate)
 
     def run_of(
         self,
@@ -478,6 +480,14 @@ class Submissions:
     def _known(self, handler: Handler[..., Any] | str) -> Handler[..., Any] | None:
         require_handler(handler)
         return self._handlers.get(handler) if isinstance(handler, str) else handler
+
+
+def _is_own(outcome: ExecutionDuplicate, own_id: str | None) -> bool:
+    """Return whether the call itself has created the execution, before a crash or a lost reply.
+
+    The partition is not compared, because an overlap policy may have moved the execution to another.
+    """
+    return own_id is not None and outcome.execution_id.endswith(own_id.rpartition(":")[2])
 
 
 def _chosen_lock(
