@@ -5,9 +5,12 @@ from functools import partialmethod
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
-from flowfabric import ApprovalRequest, Every, Fatal, FlowFabric, RunExpired, RunFailed, Task
-from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason
+from flowfabric import ApprovalRequest, Every, Fatal, FlowFabric, RunExpired, RunFailed, Task, errors
+from flowfabric.contracts.executions import CreateExecutionArgs, ExpireExecutionArgs, ExpireReason
+from flowfabric.contracts.leases import ClaimBatchArgs, RevokeLeaseArgs
+from flowfabric.engine.ids import new_execution_id, new_lease_id
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from tests.worker.stage import working
@@ -146,3 +149,70 @@ async def test_a_remote_worker_may_report_a_timeout_but_ends_nothing_that_is_not
     run = await operator.submit("unserved")
     await remote.engine.execute(ExpireExecutionArgs(execution_id=run.execution_id, expire_reason=reason))
     assert (await run.view()).public_state == "waiting"
+
+
+async def test_a_remote_worker_detaches_a_child_with_an_overlap_policy(operator, remote):
+    @remote.handler(lock="index", overlap="skip")
+    async def rebuild(task: Task) -> None:
+        await task.sleep(3_600)
+
+    @remote.handler
+    async def parent(task: Task) -> list[bool]:
+        first = await task.submit(rebuild, detach=True)
+        await task.sleep(0.01)
+        return [first.duplicate, (await task.submit(rebuild, detach=True)).duplicate]
+
+    assert await result_of(operator, remote, parent) == [False, True]
+
+
+async def test_a_child_that_is_refused_for_a_lost_lease_is_detached_under_the_next(operator, remote):
+    revoked = []
+
+    @remote.handler(lock="index", overlap="skip")
+    async def rebuild() -> None:
+        pass
+
+    @remote.handler
+    async def parent(task: Task) -> bool:
+        if not revoked:
+            revoke = RevokeLeaseArgs(execution_id=task.execution_id, reason="moved")
+            revoked.append(await operator.engine.execute(revoke))
+        return (await task.submit(rebuild, detach=True)).duplicate
+
+    assert await result_of(operator, remote, parent) is False
+
+
+@pytest.mark.parametrize("flaw", ["no lease", "other lease", "other run", "attached", "ended", "namespace"])
+async def test_a_remote_worker_submits_nothing_but_a_detached_child_of_its_own_lease(operator, remote, flaw):
+    run = await operator.submit("parent")
+    claiming = ClaimBatchArgs(
+        lanes=("default",), worker_id="w", worker_instance_id="w-1", lease_ttl_ms=30_000
+    )
+    [claim] = (await remote.engine.execute(claiming)).claims
+    child = CreateExecutionArgs(
+        execution_id=new_execution_id(),
+        namespace=operator.namespace,
+        lane_id="default",
+        execution_kind="child",
+        input_payload=b"null",
+        priority=0,
+        creator_identity="",
+        submitted_by=run.execution_id,
+        submitter_fence=claim.fence,
+        is_detached_child=True,
+    )
+    await remote.engine.execute(child)
+    changes = {
+        "no lease": {"submitter_fence": None},
+        "other lease": {"submitter_fence": replace(claim.fence, lease_id=new_lease_id())},
+        "other run": {"submitted_by": child.execution_id},
+        "attached": {"is_detached_child": False},
+        "namespace": {"namespace": "other"},
+    }
+    if flaw == "ended":
+        await run.cancel()
+    refused = replace(child, execution_id=new_execution_id(), **changes.get(flaw, {}))
+    with pytest.raises(errors.Unauthorized, match="role submit"):
+        await remote.engine.execute(refused)
+    with pytest.raises(errors.ExecutionNotFound):
+        await operator.run(refused.execution_id).view()

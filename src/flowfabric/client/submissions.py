@@ -56,6 +56,7 @@ from flowfabric.util.arguments import (
 )
 
 if TYPE_CHECKING:
+    from flowfabric.contracts.ids import LeaseFence
     from flowfabric.engine.interface import AnyEngine, Clock
 
 
@@ -354,11 +355,12 @@ class Submissions:
         options: SubmitOptions,
         *,
         is_many: bool = False,
-        detached_from: str | None = None,
+        detached_from: Callable[[], tuple[str, LeaseFence]] | None = None,
     ) -> list[Run[Any]]:
         """Submit executions from inside a handler, and record the outcome as a single journal entry.
 
-        ``detached_from`` is the submitter of a detached child, which a thread's context may not tell.
+        ``detached_from`` returns the id and the current lease of a detached child's submitter, which a
+        thread's context may not tell.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored.
@@ -368,8 +370,9 @@ class Submissions:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
             if detached_from is not None:
+                parent_id, fence = detached_from()
                 commands = [
-                    replace(command, submitted_by=detached_from, is_detached_child=True)
+                    replace(command, submitted_by=parent_id, submitter_fence=fence, is_detached_child=True)
                     for command in commands
                 ]
             own_ids = [

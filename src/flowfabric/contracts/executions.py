@@ -146,6 +146,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The digests of the arguments, if the engine cannot compute them: the input is coded, or has a set."""
     deadline_ms: DurationMs | None = None
     """The duration from which ``execution_deadline_at`` was computed, if any. A replay or a fork gets it."""
+    submitter_fence: LeaseFence | None = None
+    """The lease of ``submitted_by``, with which a worker's token may submit a detached child in a batch."""
 
     @property
     def overlaps(self) -> bool:

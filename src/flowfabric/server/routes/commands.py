@@ -19,12 +19,15 @@ from flowfabric import errors
 from flowfabric.client.runs import SAFETY_POLL_MS
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.events import TailEventsArgs
+from flowfabric.contracts.executions import CreateExecutionArgs
 from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
 from flowfabric.contracts.limits import NAME_CHARS_MAX, SUBMIT_BYTES_MAX
 from flowfabric.contracts.packed import JSON, MSGPACK, pack
 from flowfabric.contracts.streams import TailFramesArgs
+from flowfabric.core.records import Execution, key_for
+from flowfabric.core.rules.shared.fencing import is_leased
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.auth import Role
 from flowfabric.server.live.changes import ChangeSource
@@ -131,9 +134,9 @@ async def execute_commands(request: ApiRequest) -> Response:
     outcomes: dict[int, Any] = {}
     for position, entry in enumerate(batch.commands):
         try:
-            commands[position] = _command_of(
-                request, _permitted_type(request, entry.operation), entry.command, form
-            )
+            is_child = await _is_workers_detached_child(request, entry, form)
+            kind = CreateExecutionArgs if is_child else _permitted_type(request, entry.operation)
+            commands[position] = _command_of(request, kind, entry.command, form)
         except Refused:
             outcomes[position] = errors.InvalidInput(
                 field="operation", value=entry.operation[:64], rule="a known operation"
@@ -261,6 +264,34 @@ def _command_of(
         return as_principal(request.principal, command)
 
     return request.unpacked(data, kind, form, permit)
+
+
+async def _is_workers_detached_child(request: ApiRequest, entry: CommandEntry, form: str) -> bool:
+    """Return whether a worker that may not submit is detaching a child from an execution that it has leased.
+
+    A child with an overlap policy may turn out to be an existing execution, so ``submit_children`` cannot
+    create it.
+    """
+    may = request.principal.may
+    if (
+        entry.operation != "create_execution"
+        or may(roles_for(entry.operation))
+        or not may(roles_for("submit_children"))
+    ):
+        return False
+    try:
+        child = request.unpacked(entry.command, CreateExecutionArgs, form)
+    except errors.InvalidInput:
+        return False
+    if not child.is_detached_child or child.submitted_by is None or child.submitter_fence is None:
+        return False
+    parent = (await request.engine.store.load([key_for(Execution, child.submitted_by)])).rows[0][2]
+    return (
+        isinstance(parent, Execution)
+        and parent.namespace == child.namespace
+        and request.namespace in (None, parent.namespace)
+        and is_leased(parent, child.submitter_fence)
+    )
 
 
 def _permitted_type(request: ApiRequest, operation: str) -> type[Command[Any]]:

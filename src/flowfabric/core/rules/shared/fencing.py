@@ -83,6 +83,16 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
     return lease, attempt
 
 
+def is_leased(execution: Execution, fence: LeaseFence) -> bool:
+    """Return whether ``fenced`` would accept a fence, for checks outside a rule."""
+    lease, attempt = execution.lease, execution.attempt
+    if execution.phase is not LifecyclePhase.ACTIVE or lease is None or attempt is None:
+        return False
+    current = lease.lease_id, lease.epoch, attempt.attempt_id
+    is_current = (fence.lease_id, fence.lease_epoch, fence.attempt_id) == current
+    return is_current and lease.state is not LeaseState.REVOKED and not is_stopping(execution)
+
+
 def is_stopping(execution: Execution) -> bool:
     """Return whether a rollback was requested and the execution has not been claimed since."""
     return execution.rollback is not None and execution.rollback.lease_epoch == execution.lease_epoch
