@@ -56,6 +56,7 @@ async def network(local, monkeypatch):
     network = Network(make_app(service))
     monkeypatch.setattr(HttpEngine, "__init__", partialmethod(HttpEngine.__init__, transport=network))
     monkeypatch.setattr("flowfabric.remote.connection.RETRY_PAUSES_S", (0, 0, 0))
+    monkeypatch.setattr("flowfabric.remote.connection.RETRY_AFTER_S_MAX", 0)
     yield network
     service.close()
     assert not network.hooks
@@ -173,3 +174,24 @@ async def test_a_resent_submission_is_no_duplicate_of_itself(local, remote, netw
 async def test_a_submission_with_the_id_of_an_existing_run_is_a_duplicate(remote):
     run = await remote.submit("unserved")
     assert (await remote.submit("unserved", execution_id=run.execution_id)).duplicate
+
+
+async def test_a_feed_continues_on_another_server_when_its_own_shuts_down(local, remote, network):
+    old, is_waiting = Service(local.engine, ServerOptions()), asyncio.Event()
+    successor, run = network.app, await local.submit("unserved")
+
+    async def to_old_server(send):
+        network.app = make_app(old)
+        is_waiting.set()
+        reply = await send()
+        network.app = successor
+        assert reply.status_code == 503
+        await run.cancel()
+        return reply
+
+    async with remote.subscribe("completion") as feed:
+        network.hooks["tail_events"] = to_old_server
+        event = asyncio.ensure_future(anext(feed))
+        await is_waiting.wait()
+        old.close()
+        assert (await asyncio.wait_for(event, PATIENCE_S)).execution_id == run.execution_id

@@ -37,10 +37,15 @@ RETRYABLE: Final = frozenset({429, 502, 503, 504})
 def may_succeed_later(status: int, body: Any) -> bool:
     """Return whether a request is worth retrying. The response's ``retryable`` field overrides the status.
 
+    A server that is shutting down marks its refusal as not retryable, but another server may take the retry.
+
     >>> may_succeed_later(503, {}), may_succeed_later(503, {"retryable": False})
     (True, False)
     """
-    retryable = body.get("retryable") if isinstance(body, dict) else None
+    problem = body if isinstance(body, dict) else {}
+    if status == HTTPStatus.SERVICE_UNAVAILABLE and problem.get("error") == "shutting down":
+        return True
+    retryable = problem.get("retryable")
     return retryable if isinstance(retryable, bool) else status in RETRYABLE
 
 
