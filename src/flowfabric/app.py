@@ -81,7 +81,7 @@ class FlowFabric(HandlerRegistry):
         namespace: the namespace (tenant) in which this app submits and claims executions. Defaults to
             ``FF_NAMESPACE``, or else to ``default``.
         reclaim_grace: how long to wait after a lease expires before another worker may reclaim the
-            execution, in seconds or as a timedelta.
+            execution, in seconds or as a timedelta. Ignored, with a warning, if the URL points to a server.
         retention: how long to keep finished executions and flows, and the event log, in seconds or as a
             timedelta; ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or
             ``off``), or else to one day.
@@ -257,6 +257,11 @@ class FlowFabric(HandlerRegistry):
         if self._has_retention and self._store is None and is_server(self.url):
             log.warning(
                 "retention is ignored when the URL points to a server: set FF_RETENTION on the server instead"
+            )
+        if self._reclaim_grace_ms and self._store is None and is_server(self.url):
+            log.warning(
+                "reclaim_grace is ignored when the URL points to a server: give the workers a longer "
+                "lease_ttl_ms instead"
             )
         return await open_engine(
             self.url,

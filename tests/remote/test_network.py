@@ -195,3 +195,12 @@ async def test_a_feed_continues_on_another_server_when_its_own_shuts_down(local,
         await is_waiting.wait()
         old.close()
         assert (await asyncio.wait_for(event, PATIENCE_S)).execution_id == run.execution_id
+
+
+@pytest.mark.parametrize(
+    ("url", "grace", "is_ignored"),
+    [("http://localhost", 120, True), ("http://localhost", 0, False), ("memory://", 120, False)],
+)
+async def test_an_app_warns_if_its_reclaim_grace_is_ignored(network, caplog, url, grace, is_ignored):
+    async with FlowFabric(url, reclaim_grace=grace):
+        assert ("reclaim_grace is ignored" in caplog.text) == is_ignored
