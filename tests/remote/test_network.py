@@ -204,3 +204,31 @@ async def test_a_feed_continues_on_another_server_when_its_own_shuts_down(local,
 async def test_an_app_warns_if_its_reclaim_grace_is_ignored(network, caplog, url, grace, is_ignored):
     async with FlowFabric(url, reclaim_grace=grace):
         assert ("reclaim_grace is ignored" in caplog.text) == is_ignored
+
+
+async def test_a_resent_claim_gets_the_executions_that_it_has_claimed(local, remote, network):
+    runs = await local.submit_many("unserved", [1, 2])
+    network.lose_reply("claim_batch")
+    claimed = [claim.execution_id for _ in range(3) for claim in (await remote.engine.execute(CLAIM)).claims]
+    assert claimed == [run.execution_id for run in runs]
+
+
+async def test_a_claim_that_is_resent_before_it_is_answered_claims_once(local):
+    await local.submit_many("unserved", [1, 2])
+    first, second = await asyncio.gather(*(local.engine.execute(CLAIM, request_id="same") for _ in range(2)))
+    assert first.claims
+    assert first == second
+
+
+async def test_a_resent_claim_gets_no_execution_whose_lease_has_ended(local, remote, network):
+    cancelled, other = await local.submit_many("unserved", [1, 2])
+    network.lose_reply("claim_batch", cancelled.cancel)
+    [claim] = (await remote.engine.execute(CLAIM)).claims
+    assert claim.execution_id == other.execution_id
+
+
+@pytest.mark.parametrize("caller", [{"actor": "other"}, {"namespace": "other"}])
+async def test_another_caller_with_the_same_request_id_gets_no_leases(local, caller):
+    await local.submit("unserved")
+    assert (await local.engine.execute(CLAIM, request_id="same")).claims
+    assert not (await local.engine.execute(CLAIM, request_id="same", **caller)).claims

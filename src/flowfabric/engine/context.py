@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.planner import ClaimPlanner
+    from flowfabric.engine.claims.replies import ClaimReplies
     from flowfabric.engine.claims.turns import Turns
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.engine.observer import Observer
@@ -37,6 +38,7 @@ class Context(OutboxContext, EntryPoint, Protocol):
 
     cache: RecordCache
     planner: ClaimPlanner
+    claim_replies: ClaimReplies
     turns: Turns
     notifier: Notifier
     fault_log: FaultLog
@@ -57,3 +59,6 @@ class Context(OutboxContext, EntryPoint, Protocol):
 
     def envelope(self, request_id: str | None, namespace: str | None, actor: str) -> Envelope:
         """Build a command's envelope: its request id, namespace, actor and a random number."""
+
+    def may_be_resent(self, envelope: Envelope) -> bool:
+        """Return whether the caller has chosen the request id, and so can send the same request again."""

@@ -25,6 +25,7 @@ from flowfabric.core.work import Envelope
 from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims.planner import ClaimPlanner
+from flowfabric.engine.claims.replies import ClaimReplies
 from flowfabric.engine.claims.turns import Turns
 from flowfabric.engine.event_loop import BaseEngine, OwnerLoop, stop_times
 from flowfabric.engine.notifications.completions import CompletionWaiters
@@ -122,6 +123,7 @@ class Engine(Subscribing, BaseEngine):
             observer,
         )
         self.planner = ClaimPlanner(store, self.cache)
+        self.claim_replies = ClaimReplies()
         self.turns = Turns(store, self.notifier, self.planner)
         self.durability: Durability | None = None
         self.replaced = asyncio.Event()
@@ -165,6 +167,7 @@ class Engine(Subscribing, BaseEngine):
         self.cache.clear()
         self.planner.reset()
         self.turns.reset()
+        self.claim_replies = ClaimReplies()
         # Generate the request id prefix at start-up, not in `__init__`. Otherwise an engine created before a
         # fork would use the same request ids in several processes, and one process would get the stored
         # results of another, including its leases.
@@ -324,6 +327,10 @@ class Engine(Subscribing, BaseEngine):
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
             backend=self._backend,
         )
+
+    def may_be_resent(self, envelope: Envelope) -> bool:
+        """Return whether the caller has chosen the request id, and so can send the same request again."""
+        return not envelope.request_id.startswith(self._request_prefix)
 
     def _unrestricted_envelope(self, actor: str) -> Envelope:
         """Build the envelope of an internal command, which is not restricted to a namespace."""

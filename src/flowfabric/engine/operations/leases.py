@@ -40,6 +40,7 @@ from flowfabric.core.journal_formats import ALL_FORMATS, claimed_formats
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.leases.claim import HEAD_START_MS
+from flowfabric.core.rules.shared.fencing import is_leased
 from flowfabric.engine.claims.arrivals import Candidate
 from flowfabric.engine.claims.planner import Plan, Row
 from flowfabric.engine.claims.queue_names import kind_in
@@ -92,6 +93,38 @@ LOST: Final = (*LEFT_THE_QUEUE, errors.NotFound, errors.Contention)
 @operation(ClaimBatchArgs)
 async def claim_batch(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
     """Claim up to ``limit`` executions for one worker, most urgent first and fairly across lanes.
+
+    A repeated request gets those of its earlier claims whose leases are still valid, if there are any.
+    """
+    if not engine.may_be_resent(envelope):
+        return await _claim_new(engine, args, envelope)
+    reply = engine.claim_replies.reply_to(args, envelope)
+    async with reply.lock:
+        reply.claims = (
+            await _still_leased(engine, reply.claims) or (await _claim_new(engine, args, envelope)).claims
+        )
+        return ClaimBatchResult(claims=reply.claims)
+
+
+async def _still_leased(engine: Context, claims: tuple[ClaimedWork, ...]) -> tuple[ClaimedWork, ...]:
+    """Return the claims whose leases have neither ended nor expired."""
+    if not claims:
+        return ()
+    loaded = await engine.store.load([key_for(Execution, claim.execution_id) for claim in claims])
+    executions = {
+        record.execution_id: record for _, _, record in loaded.rows if isinstance(record, Execution)
+    }
+    return tuple(
+        claim
+        for claim in claims
+        if claim.execution_id in executions
+        and is_leased(executions[claim.execution_id], claim.fence)
+        and loaded.now < claim.lease_expires_at
+    )
+
+
+async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) -> ClaimBatchResult:
+    """Claim executions from the worker's queues.
 
     An error is raised only if nothing was claimed. Raising after a successful claim would leave that
     execution idle until its lease expired. A corrupt record prevents only its own execution from being
