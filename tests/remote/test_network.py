@@ -232,3 +232,31 @@ async def test_another_caller_with_the_same_request_id_gets_no_leases(local, cal
     await local.submit("unserved")
     assert (await local.engine.execute(CLAIM, request_id="same")).claims
     assert not (await local.engine.execute(CLAIM, request_id="same", **caller)).claims
+
+
+@pytest.mark.parametrize("namespace", ["münchen", "東京", "two words", "100%25"])
+async def test_a_namespace_has_the_same_name_through_a_server(local, network, namespace):
+    app = FlowFabric("http://localhost", namespace=namespace)
+
+    @app.handler
+    async def answer() -> int:
+        return 42
+
+    async with app, working(app):
+        assert await (await app.submit(answer)).result(PATIENCE_S) == 42
+
+
+async def test_a_namespace_is_understood_in_latin_1_too(network):
+    async with (
+        FlowFabric("http://localhost", namespace="münchen") as app,
+        httpx.AsyncClient(transport=network) as client,
+    ):
+        run = await app.submit("unserved")
+        headers = {"FlowFabric-Namespace": "münchen".encode("latin-1")}
+        assert (await client.get(f"http://localhost/v1/runs/{run.execution_id}", headers=headers)).is_success
+
+
+async def test_a_namespace_that_a_header_cannot_hold_is_refused(network):
+    async with FlowFabric("http://localhost", namespace="shop ") as app:
+        with pytest.raises(errors.InvalidInput, match="without spaces at either end"):
+            await app.submit("unserved")

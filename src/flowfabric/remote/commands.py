@@ -214,9 +214,18 @@ class Commands:
         return None if self._tracing is None else self._tracing.caller()
 
 
-def namespace_header(namespace: str | None) -> dict[str, str]:
-    """Return the header that restricts a request to one namespace."""
-    return {} if namespace is None else {"FlowFabric-Namespace": namespace}
+def namespace_header(namespace: str | None) -> dict[str, bytes]:
+    """Return the header that restricts a request to one namespace, in UTF-8.
+
+    Raises:
+        InvalidInput: a header cannot hold the name.
+    """
+    if namespace is None:
+        return {}
+    if not namespace.isprintable() or namespace != namespace.strip():
+        rule = "printable characters without spaces at either end, if the URL points to a server"
+        raise errors.InvalidInput(field="namespace", value=ascii(namespace), rule=rule)
+    return {"FlowFabric-Namespace": namespace.encode()}
 
 
 def _may_be_caused_by_one_command(error: Exception) -> bool:

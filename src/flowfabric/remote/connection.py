@@ -105,7 +105,7 @@ class Connection:
         *fields: str,
         waits: bool = False,
         query: dict[str, str | int] | None = None,
-        headers: dict[str, str] | None = None,
+        headers: dict[str, bytes] | None = None,
     ) -> dict[str, Any]:
         """Fetch a JSON object and check that it has the given fields.
 

@@ -118,7 +118,7 @@ class ApiRequest:
             self.headers.get(b"content-type", b"").partition(b";")[0].strip().lower().decode("latin-1")
         )
         namespace_header = self.headers.get(NAMESPACE)
-        self._requested_namespace = None if namespace_header is None else namespace_header.decode("latin-1")
+        self._requested_namespace = None if namespace_header is None else _header_text(namespace_header)
 
     @property
     def engine(self) -> Engine:
@@ -447,6 +447,14 @@ A longer integer may overflow a double, which is the only number type of many JS
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
 _PAYLOAD_NAME: Final = re.compile(rb'payload": ?(?=\[)')
 _decode_numbers: Final = msgspec.json.Decoder(list[int]).decode
+
+
+def _header_text(value: bytes) -> str:
+    """Decode a header as UTF-8, or else as Latin-1, which browsers and some HTTP libraries send."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value.decode("latin-1")
 
 
 def _split_payload(data: bytes) -> tuple[bytes, dict[str, bytes]]:
