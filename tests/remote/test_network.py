@@ -260,3 +260,9 @@ async def test_a_namespace_that_a_header_cannot_hold_is_refused(network):
     async with FlowFabric("http://localhost", namespace="shop ") as app:
         with pytest.raises(errors.InvalidInput, match="without spaces at either end"):
             await app.submit("unserved")
+
+
+async def test_an_app_starts_although_the_servers_first_reply_is_lost(network):
+    network.lose_reply("/v1/server")
+    async with FlowFabric("http://localhost") as app:
+        assert await app.engine.now() > 0

@@ -104,16 +104,19 @@ class Connection:
         path: str,
         *fields: str,
         waits: bool = False,
+        repeats: bool = False,
         query: dict[str, str | int] | None = None,
         headers: dict[str, bytes] | None = None,
     ) -> dict[str, Any]:
-        """Fetch a JSON object and check that it has the given fields.
+        """Fetch a JSON object and check that it has the given fields. ``repeats`` allows retries.
 
         Raises:
             StoreUnusable: the response does not come from a FlowFabric server.
             FlowFabricError: the server returned an error or did not respond.
         """
-        response = await self.request("GET", path, waits=waits, params=query, headers=headers or {})
+        response = await self.request(
+            "GET", path, waits=waits, may_repeat=lambda: repeats, params=query, headers=headers or {}
+        )
         document = _document_of(response)
         if not isinstance(document, dict) or not document.keys() >= set(fields):
             raise errors.StoreUnusable(

@@ -119,7 +119,7 @@ class HttpEngine(Subscribing, BaseEngine):
         """
         self._connection.open()
         try:
-            reply = await self._connection.get("/v1/server", "durability", "store")
+            reply = await self._connection.get("/v1/server", "durability", "store", repeats=True)
         except BaseException:
             await self._connection.close()
             raise
