@@ -81,7 +81,7 @@ class FlowFabric(HandlerRegistry):
         namespace: the namespace (tenant) in which this app submits and claims executions. Defaults to
             ``FF_NAMESPACE``, or else to ``default``.
         reclaim_grace: how long to wait after a lease expires before another worker may reclaim the
-            execution, in seconds or as a timedelta.
+            execution, in seconds or as a timedelta. Ignored, with a warning, if the URL points to a server.
         retention: how long to keep finished executions and flows, and the event log, in seconds or as a
             timedelta; ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or
             ``off``), or else to one day.
@@ -258,6 +258,11 @@ class FlowFabric(HandlerRegistry):
             log.warning(
                 "retention is ignored when the URL points to a server: set FF_RETENTION on the server instead"
             )
+        if self._reclaim_grace_ms and self._store is None and is_server(self.url):
+            log.warning(
+                "reclaim_grace is ignored when the URL points to a server: give the workers a longer "
+                "lease_ttl_ms instead"
+            )
         return await open_engine(
             self.url,
             self._store,
@@ -343,7 +348,8 @@ class FlowFabric(HandlerRegistry):
             )
             return run
         [command] = await self._submissions.creations(engine, handler, [value], options)
-        return self._submissions.run(self._engine_of_runs, handler, await engine.execute(command))
+        own_id = command.execution_id if options.get("execution_id") is None else None
+        return self._submissions.run(self._engine_of_runs, handler, await engine.execute(command), own_id)
 
     @overload
     async def submit_many(

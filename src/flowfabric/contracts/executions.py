@@ -151,6 +151,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
 
     If given, the step keys derive from it, and not from the execution's id and time of creation.
     """
+    submitter_fence: LeaseFence | None = None
+    """The lease of ``submitted_by``, with which a worker's token may submit a detached child in a batch."""
 
     @property
     def overlaps(self) -> bool:

@@ -37,10 +37,15 @@ RETRYABLE: Final = frozenset({429, 502, 503, 504})
 def may_succeed_later(status: int, body: Any) -> bool:
     """Return whether a request is worth retrying. The response's ``retryable`` field overrides the status.
 
+    A server that is shutting down marks its refusal as not retryable, but another server may take the retry.
+
     >>> may_succeed_later(503, {}), may_succeed_later(503, {"retryable": False})
     (True, False)
     """
-    retryable = body.get("retryable") if isinstance(body, dict) else None
+    problem = body if isinstance(body, dict) else {}
+    if status == HTTPStatus.SERVICE_UNAVAILABLE and problem.get("error") == "shutting down":
+        return True
+    retryable = problem.get("retryable")
     return retryable if isinstance(retryable, bool) else status in RETRYABLE
 
 
@@ -65,6 +70,12 @@ def error_of(status: int, body: Any) -> errors.FlowFabricError:
             errors.Unauthorized(
                 "The server does not know this token. Set FF_TOKEN to a valid API token for this server."
             )
+        )
+    if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and problem.keys() >= {"limit_bytes", "route"}:
+        # Unlike a proxy's limit, the server's own cannot be raised, so waiting would not help.
+        return errors.PayloadTooLarge(
+            f"The request is larger than the {problem['limit_bytes']} bytes that the server accepts. Send "
+            "less at once, or store large values elsewhere and send references."
         )
     text = (
         problem.get("message") or problem.get("error") or f"The server responded with HTTP status {status}."
