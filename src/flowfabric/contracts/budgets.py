@@ -294,6 +294,8 @@ class ReportUsageArgs(Command[ReportUsageResult]):
     """
     known_dimensions_only: bool = False
     """If true, ignore dimensions that the budget does not define."""
+    is_late: bool = False
+    """Whether the amounts were spent under a lease that may have ended since. They count in any case."""
 
     def validate(self) -> None:
         """Check that ``dimensions`` and ``deltas`` have the same length."""

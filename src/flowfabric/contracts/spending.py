@@ -106,6 +106,8 @@ class RecordCostArgs(Command[RecordCostResult]):
     dedup_key: IdempotencyKey
     """A deduplication key. Within 24 hours, a request with the same key and amounts is not counted again."""
     step: OptionalName = ""
+    is_late: bool = False
+    """Whether the amounts were spent under a lease that may have ended since. They count in any case."""
 
 
 class Cost(Value):

@@ -8,7 +8,9 @@ import pytest
 
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.audit import audit
+from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, ReadCostArgs
 from flowfabric.testing import simulate
 
@@ -298,3 +300,48 @@ async def test_pages_have_each_budget_once_also_if_periods_begin_between_them(si
         await budget.reset()
     rest = await ff.engine.execute(ListBudgetsArgs(after=first.next_after))
     assert sorted(one.name for one in first.budgets + rest.budgets) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+async def test_a_report_counts_although_the_run_was_cancelled_during_the_call(sim, in_step):
+    async def call(task):
+        await task.report_usage(tokens=3)
+        await ff.engine.execute(
+            CancelExecutionArgs(execution_id=task.execution_id, reason="", source=OPERATOR_OVERRIDE)
+        )
+        await task.report_usage(tokens=50)
+        billed.append("went on")
+
+    budget = await team()
+    run = await start(lambda task: task.step("call", call, task) if in_step else call(task))
+    await sim.settle()
+    assert (await run.state(), billed) == ("cancelled", [])
+    assert (await counted(budget), (await cost_of(run)).own) == ((53, 0), {"tokens": 53})
+
+
+async def test_each_try_of_a_step_that_times_out_counts_its_report(sim):
+    async def call(task):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await task.report_usage(tokens=10)
+
+    budget = await team()
+    run = await start(
+        lambda task: task.with_options(timeout=0.01, retries=1, backoff=0).step("call", call, task)
+    )
+    with pytest.raises(RunFailed):
+        await run.result()
+    assert await counted(budget) == (20, 0)
+
+
+async def test_a_report_in_a_finally_block_counts_once_across_a_wait(sim):
+    async def body(task):
+        try:
+            await task.sleep(3 * DAY)
+        finally:
+            await task.report_usage(tokens=10)
+
+    budget = await team()
+    await (await start(body)).result()
+    assert await counted(budget) == (10, 0)

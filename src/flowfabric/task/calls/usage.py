@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import hashlib
-from typing import Any
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.base import Command
 from flowfabric.contracts.budgets import (
     OnHardLimit,
     ReportUsageArgs,
@@ -18,16 +23,19 @@ from flowfabric.contracts.budgets import (
 )
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.contracts.spending import OverLimit, RecordCostArgs
+from flowfabric.contracts.spending import OverLimit, RecordCostArgs, RecordCostResult
 from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import current_tries, is_inside_step
+from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.reserved_blocks import reservations_around
-from flowfabric.task.leases.lease import Phase
+from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.runtime import Runtime
+
+R = TypeVar("R")
 
 
 async def report_usage(
@@ -41,6 +49,33 @@ async def report_usage(
         fingerprint=None if is_inside_step() else digest_of,
         arguments=amounts,
     )
+    try:
+        return await _report(runtime, budgets, amounts, journal_key)
+    except (Interrupt, asyncio.CancelledError):
+        if _is_last_chance(runtime, journal_key):
+            with suppress(errors.FlowFabricError):
+                await asyncio.shield(
+                    _count(runtime, budgets, amounts, journal_key, is_again=is_inside_step(), is_late=True)
+                )
+        raise
+
+
+def _is_last_chance(runtime: Runtime, journal_key: tuple[str, int]) -> bool:
+    """Return whether an interrupted report is about spending that no other run is sure to report."""
+    journal, lease = runtime.journal, runtime.leased.lease
+    if lease.stop_reason is Stop.CRASH or lease.phase is Phase.SUSPENDED or journal.compensations.replaying():
+        return False
+    if is_inside_step():
+        return True
+    marker = attachment_key(journal_key, Role.USAGE_CHARGED, 0)
+    is_counted = journal_key in journal.recorded or marker in journal.recorded
+    return lease.is_interrupted and not (lease.is_continued_later or is_counted)
+
+
+async def _report(
+    runtime: Runtime, budgets: tuple[str, ...], amounts: dict[str, int], journal_key: tuple[str, int]
+) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
+    journal = runtime.journal
     if is_inside_step():
         async with journal.unjournalled("usage"):
             # A try that a hand-over cuts short has spent its usage, and no re-run will report that.
@@ -93,25 +128,11 @@ async def _report_spent(
 
     If ``is_again`` is true, the usage is charged again in every run instead of being deduplicated.
     """
-    is_named, budgets = bool(budgets), budgets or runtime.budget_ids
-    results = [
-        await _count_spent(runtime, budget, amounts, journal_key, is_again=is_again, is_named=is_named)
-        for budget in budgets
-    ]
-    own_cost = await runtime.leased.execute(
-        RecordCostArgs(
-            execution_id=runtime.execution_id,
-            fence=runtime.claim.fence,
-            amounts=amounts,
-            dedup_key=_usage_key(runtime, journal_key, runtime.claim.fence.lease_epoch if is_again else None),
-            step=current_step(),
-        ),
-        is_finished_work=is_again,
-    )
+    results, own_cost = await _count(runtime, budgets, amounts, journal_key, is_again=is_again)
     if isinstance(own_cost, OverLimit):
         raise exceeded(own_cost, amounts.get(own_cost.dimension, 0), is_own=True)
     pausing: dict[str, UsageHardBreach] = {}
-    for budget, answer in zip(budgets, results, strict=True):
+    for budget, answer in zip(budgets or runtime.budget_ids, results, strict=True):
         if not isinstance(answer, UsageHardBreach):
             continue
         budget_id = budget_id_of(runtime.leased.namespace, budget)
@@ -141,32 +162,61 @@ async def _report_spent(
     return next((answer for answer in counted if isinstance(answer, UsageSoftBreach)), counted[0])
 
 
-async def _count_spent(
+async def _count(
     runtime: Runtime,
-    budget: str,
+    budgets: tuple[str, ...],
     amounts: dict[str, int],
     journal_key: tuple[str, int],
     *,
     is_again: bool,
-    is_named: bool,
-) -> ReportUsageResult:
-    report = ReportUsageArgs(
-        budget_id=budget_id_of(runtime.leased.namespace, budget),
+    is_late: bool = False,
+) -> tuple[list[ReportUsageResult], RecordCostResult]:
+    """Charge the usage to each budget, and to the execution's own cost.
+
+    A late report has the deduplication key of the interrupted one, so it adds only what is still missing.
+    """
+    leased, fence = runtime.leased, runtime.claim.fence
+    key_in_lease = _usage_key(runtime, journal_key, fence.lease_epoch)
+    dedup_key = key_in_lease if is_again else _usage_key(runtime, journal_key, None)
+
+    async def send(command: Command[R], *, is_finished_work: bool) -> R:
+        if is_late:
+            return await leased.persist(
+                lambda request_id: leased.engine.execute(
+                    command, request_id=request_id, namespace=leased.namespace
+                )
+            )
+        return await leased.execute(command, is_finished_work=is_finished_work)
+
+    results = []
+    for budget in budgets or runtime.budget_ids:
+        report = ReportUsageArgs(
+            budget_id=budget_id_of(leased.namespace, budget),
+            execution_id=runtime.execution_id,
+            fence=fence,
+            dimensions=tuple(amounts),
+            deltas=tuple(amounts.values()),
+            dedup_key=dedup_key,
+            already_spent=True,
+            known_dimensions_only=not budgets,
+            is_late=is_late,
+        )
+        try:
+            results.append(await send(report, is_finished_work=is_again))
+        except errors.IdempotencyConflict:
+            if is_again:
+                raise
+            # An earlier run reported a different amount in this same call, so charge this report separately.
+            results.append(await send(replace(report, dedup_key=key_in_lease), is_finished_work=True))
+    cost = RecordCostArgs(
         execution_id=runtime.execution_id,
-        fence=runtime.claim.fence,
-        dimensions=tuple(amounts),
-        deltas=tuple(amounts.values()),
-        dedup_key=_usage_key(runtime, journal_key, runtime.claim.fence.lease_epoch if is_again else None),
-        already_spent=True,
-        known_dimensions_only=not is_named,
+        fence=fence,
+        amounts=amounts,
+        dedup_key=dedup_key,
+        step=current_step(),
+        is_late=is_late,
     )
-    try:
-        return await runtime.leased.execute(report, is_finished_work=is_again)
-    except errors.IdempotencyConflict:
-        if is_again:
-            raise
-        # An earlier run reported a different amount in this same call, so charge this report separately.
-        return await _count_spent(runtime, budget, amounts, journal_key, is_again=True, is_named=is_named)
+    return results, await send(cost, is_finished_work=is_again)
 
 
 def _usage_key(runtime: Runtime, journal_key: tuple[str, int], lease_epoch: int | None) -> str:

@@ -57,10 +57,12 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
         InvalidInput: a total exceeds 2**53-1, or there are too many dimensions.
     """
     execution = work.execution(args.execution_id, unchecked=True)
-    check_lease(work, execution, args.fence)
+    if not args.is_late:
+        check_lease(work, execution, args.fence)
     scope, key = f"{args.execution_id}/cost", content_digest((args.dedup_key, args.amounts)).hex()
     costs = cost_chain(work, args.execution_id, args.amounts)
-    if recall(work, scope, key) is None:
+    # The chain is empty if the execution is being deleted.
+    if costs and recall(work, scope, key) is None:
         remember(work, scope, key, APPLIED, USAGE_DEDUP_MS)
         add_cost(work, costs, args.amounts, args.step)
     else:

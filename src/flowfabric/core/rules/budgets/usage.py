@@ -122,7 +122,7 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     """Count usage reported by the holder of an execution's lease.
 
     A report that races with the loss of the lease still counts, because the money was spent. The commit
-    therefore does not check the execution's version.
+    therefore does not check the execution's version, and a late report needs no current lease.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
@@ -131,12 +131,15 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
         InvalidInput: a total exceeds 2**53-1, or the budget has too many dimensions in this period.
     """
     execution = work.execution(args.execution_id, unchecked=True)
-    check_lease(work, execution, args.fence)
+    if not args.is_late:
+        check_lease(work, execution, args.fence)
     budget, deltas = budget_of(work, execution, args.budget_id), summed(args.dimensions, args.deltas)
     if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
         return UsageApplied()
     is_exempt = spends_for_rollback(execution)
-    report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent or is_exempt)
+    report = Report(
+        budget, args.execution_id, deltas, already_spent=args.already_spent or args.is_late or is_exempt
+    )
     result = count_report(work, report, args.dedup_key)
     if is_exempt and isinstance(result, UsageHardBreach):
         return UsageSoftBreach(
