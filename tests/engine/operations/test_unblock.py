@@ -14,6 +14,8 @@ from flowfabric.contracts.budgets import (
     ResetBudgetArgs,
 )
 from flowfabric.contracts.ids import quota_policy_id_of
+from flowfabric.contracts.lanes import SetLaneStateArgs
+from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.quotas import (
     AdmissionGranted,
@@ -22,6 +24,7 @@ from flowfabric.contracts.quotas import (
     ReconcileQuotaCountersArgs,
 )
 from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.contracts.states import LaneState
 from flowfabric.core.commands import TrimExecutionArgs
 from flowfabric.core.indexes import WAITING
 from flowfabric.core.records import (
@@ -63,7 +66,7 @@ from flowfabric.testing.conformance.quotas import (
     limited,
     new_quota,
 )
-from flowfabric.testing.harness import NAMESPACE
+from flowfabric.testing.harness import INSTANCE, NAMESPACE, TTL_MS, WORKER
 from flowfabric.testing.stores import RecordingStore, StoreAround
 from tests.conformance.tampering import change, overwrite
 
@@ -512,3 +515,30 @@ async def test_a_counter_of_admissions_that_is_off_is_corrected():
         found = await bed.execute(ReconcileQuotaCountersArgs(quota_policy_id=quota_policy_id))
         assert (found.action, found.active) == ("corrected", 0)
         await bed.check()
+
+
+@pytest.mark.parametrize("is_paused", [True, False], ids=["paused", "without a worker"])
+async def test_waiters_in_an_idle_lane_leave_a_quotas_slot_to_another_lane(bed, is_paused):
+    await new_quota(bed, cap=1)
+    await limited(bed)
+    [claim] = await claim_work(bed)
+    for _ in range(15):
+        await limited(bed, lane_id="bulk")
+    claiming = ClaimBatchArgs(
+        lanes=("bulk",),
+        worker_id=WORKER,
+        worker_instance_id=INSTANCE,
+        worker_capabilities=frozenset(),
+        lease_ttl_ms=TTL_MS,
+        limit=20,
+    )
+    await bed.execute(claiming)
+    assert await bed.store.count_index(WAITING, quota_policy_id_of(NAMESPACE, POLICY_NAME)) == 15
+    await bed.advance(1)
+    last = await limited(bed)
+    assert await claim_some(bed) == []
+    if is_paused:
+        await bed.execute(SetLaneStateArgs(namespace=NAMESPACE, lane_id="bulk", state=LaneState.PAUSED))
+    await bed.complete(claim)
+    await bed.advance(1 if is_paused else RECHECK_MS)
+    assert await claim_some(bed) == [last]

@@ -345,3 +345,17 @@ async def test_a_report_in_a_finally_block_counts_once_across_a_wait(sim):
     budget = await team()
     await (await start(body)).result()
     assert await counted(budget) == (10, 0)
+
+
+@pytest.mark.parametrize("key", [None, "acme"])
+async def test_waiters_whose_budget_is_spent_leave_a_quotas_slot_to_the_next(sim, key):
+    budget = await team()
+    await ff.create_quota("mail", max_requests=1, per=60)
+    await (await ff.submit(ask, 1, quota="mail", quota_key=key)).result()
+    for _ in range(15):
+        await ff.submit(ask, 1, quota="mail", quota_key=key, budgets=["team"])
+    last = await ff.submit(ask, 2, quota="mail", quota_key=key)
+    await sim.settle()
+    await budget.report({"tokens": 100})
+    await sim.advance(61)
+    assert (await last.state(), billed) == ("completed", [1, 2])

@@ -60,6 +60,8 @@ class QuotaPolicy(Record):
     """Whether executions may be waiting for this quota. It is set before the first execution is blocked."""
     waking_at: int | None = None
     """The time at which to unblock the executions that are waiting for this quota."""
+    unclaimed_since: int | None = None
+    """The time since which waiting executions have been unblocked without any admission following."""
     wake_count: int = msgspec.field(default=0, name="turn")
     """A counter incremented whenever the quota's waiting executions need to be processed again."""
     settings: Settings | None = None

@@ -42,11 +42,13 @@ from flowfabric.core.records import (
     BudgetUsage,
     Execution,
     ExecutionCost,
+    Lane,
     QuotaPolicy,
     Waitpoint,
     admission_identity,
     budget_identity,
     key_for,
+    lane_identity,
     quota_identity,
 )
 from flowfabric.core.registry import no_subject, rule
@@ -54,6 +56,7 @@ from flowfabric.core.rules.branches import HEADROOM, wake
 from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import find_execution
+from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room, window_frees_at
 from flowfabric.core.rules.shared.transitions import add_blocker, mark_transition, remove_blocker
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
@@ -287,7 +290,8 @@ def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str
 def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     """Wake or unblock an execution that is waiting for headroom in the given budget or quota.
 
-    If the execution is also blocked for other reasons, it stays blocked for those.
+    If the execution is also blocked for other reasons, it stays blocked for those. The action is ``passed``
+    if it waited for a quota and still cannot be claimed, so that it leaves the free slot to the next waiter.
     """
     execution = find_execution(work, args)
     if execution is not None and any(wait.budget_id == args.waits_for for wait in execution.awaited_headroom):
@@ -303,7 +307,16 @@ def unblock_waiter(work: Work, args: UnblockWaiterArgs) -> Settled:
     execution = work.edit(execution)
     remove_blocker(execution, kinds[0])
     mark_transition(work, execution)
-    return Settled(action="unblocked")
+    is_passed = kinds[0] is BlockerKind.QUOTA and not _may_be_claimed(work, execution)
+    return Settled(action="passed" if is_passed else "unblocked")
+
+
+def _may_be_claimed(work: Work, execution: Execution) -> bool:
+    """Return whether the execution's blockers, lane and budgets allow a claim."""
+    lane = work.read_unchecked(Lane, lane_identity(execution.namespace, execution.lane_id))
+    if not is_eligible(execution) or (lane is not None and lane.state in GIVES_NO_WORK):
+        return False
+    return not closed_budget_ids(work, execution) or _is_exempt(work, execution)
 
 
 def _must_cancel_waiter(work: Work, execution: Execution, budget_id: str) -> bool:
@@ -365,7 +378,11 @@ def settle_budget_headroom(work: Work, args: SettleBudgetHeadroomArgs) -> Settle
     query=True,
 )
 def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
-    """Return how many more executions a quota would admit now, up to the page size."""
+    """Return how many more executions a quota would admit now, up to the page size.
+
+    If the executions that were unblocked earlier leave the room unused, for example because their lane has no
+    worker, return a whole page. Those that do not fit are blocked again when a worker tries to claim them.
+    """
     quota = work.read(QuotaPolicy, args.quota_identity)
     if quota is None:
         return RoomLeft(room=0, wake_count=0, waiting=False, due=False)
@@ -377,6 +394,8 @@ def read_room(work: Work, args: ReadRoomArgs) -> RoomLeft:
         capacity = min(capacity, quota.requests_max)
     full = (ahead for ahead in range(capacity) if window_frees_at(work, quota, ahead) > work.now)
     room = next(full, capacity)
+    if quota.unclaimed_since is not None and quota.unclaimed_since + RECHECK_MS <= work.now:
+        room, room_to_resume = room and args.page, room_to_resume and args.page
     work.discard()  # The shares were gathered only to be counted.
     return RoomLeft(
         room=room,
@@ -402,6 +421,11 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
     if quota is None or quota.wake_count != args.wake_count:
         return Settled(action="busy")
     quota = work.edit(gather_quota(work, quota))
+    # A full quota shows that the unblocked executions have been admitted already.
+    if not (args.more and has_concurrency_room(quota)) or window_frees_at(work, quota) > work.now:
+        quota.unclaimed_since = None
+    elif args.unblocked and quota.unclaimed_since is None:
+        quota.unclaimed_since = work.now
     if args.more:
         quota.waiting = True
         quota.waking_at = _next_check_at(work, quota, args.unblocked)

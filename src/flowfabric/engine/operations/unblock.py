@@ -158,11 +158,16 @@ async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
     capacity = unwrap(await _run(engine, ReadRoomArgs(quota_identity=identity, page=PAGE)))
     if not capacity.due:
         return False
-    quota_id, room, resumed, others = identity.partition("}:")[2], capacity.room, 0, False
+    quota_id, room = identity.partition("}:")[2], capacity.room
+    resumed, passed_resuming, others = 0, 0, False
     if capacity.room_to_resume is not None:
-        resumed, others = await _fill_room(engine, quota_id + RESUMING, capacity.room_to_resume)
+        resumed, passed_resuming, others = await _fill_room(
+            engine, quota_id + RESUMING, capacity.room_to_resume
+        )
         room = min(room, capacity.room_to_resume - resumed)
-    begun, more = await _fill_room(engine, quota_id, room)
+    begun, passed, more = await _fill_room(engine, quota_id, room)
+    if (passed or passed_resuming) and not (begun or resumed):
+        return True
     settling = SettleQuotaHeadroomArgs(
         quota_identity=identity,
         wake_count=capacity.wake_count,
@@ -173,28 +178,30 @@ async def _release_for_quota(engine: OutboxContext, identity: str) -> bool:
     return isinstance(settled, Settled) and settled.action != "done"
 
 
-async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, bool]:
+async def _fill_room(engine: OutboxContext, scope: str, room: int) -> tuple[int, int, bool]:
     """Unblock up to ``room`` executions that wait for a quota, most urgent first.
 
-    An execution that cannot be unblocked does not count towards ``room``.
+    An execution that cannot be unblocked, or cannot be claimed afterwards, does not count towards ``room``.
 
     Returns:
-        The number of executions unblocked, and whether others may still be waiting.
+        The numbers of unblocked executions that can and cannot be claimed, and whether others may still be
+        waiting.
     """
-    unblocked, any_failed = 0, False
+    unblocked, passed, any_failed = 0, 0, False
     after: tuple[int, str] | None = None
     for _ in range(STEPS_MAX):
         wanted = room - unblocked
         rows = await engine.store.read_index(WAITING, scope, after=after, limit=wanted + 1)
         results = await _unblock(engine, rows[:wanted], scope.removesuffix(RESUMING))
         unblocked += results.count(Settled(action="unblocked"))
+        passed += results.count(Settled(action="passed"))
         any_failed |= _any_failed(results)
         if len(rows) <= wanted:
-            return unblocked, any_failed
+            return unblocked, passed, any_failed
         if unblocked == room:
             break
         after = rows[wanted - 1]
-    return unblocked, True
+    return unblocked, passed, True
 
 
 async def _unblock(engine: OutboxContext, rows: Sequence[Row], waits_for: str) -> list[Any]:

@@ -335,6 +335,7 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
             _mark_waiting(work, quota, None)
             return AdmissionConcurrencyExceeded()
         quota = work.edit(quota)
+        quota.unclaimed_since = None
         if counts:
             _record_in_window(work, quota, work.now)
         if needs_slot:
