@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import asdict, replace
 
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
-from flowfabric.contracts.limits import BUDGETS_PER_EXECUTION_MAX, IDEMPOTENCY_WINDOW_MS, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import (
+    BUDGETS_PER_EXECUTION_MAX,
+    DIMENSIONS_MAX,
+    IDEMPOTENCY_WINDOW_MS,
+    SAFE_INTEGER_MAX,
+)
 from flowfabric.contracts.policy import (
     ExecutionPolicy,
     ExponentialBackoff,
@@ -156,6 +161,11 @@ def adopt_policy(execution: Execution, handler: ExecutionPolicy | None) -> None:
         budget_ids = tuple(dict.fromkeys((*(execution.policy.budget_ids or ()), *(adopted.budget_ids or ()))))
         execution.policy = replace(execution.policy, budget_ids=budget_ids[:BUDGETS_PER_EXECUTION_MAX])
         execution.adopts_budgets = False
+    if execution.adopts_limits and execution.policy is not None and adopted is not None:
+        limits = [*execution.limits.items()]
+        limits += [item for item in (adopted.limits or {}).items() if item[0] not in execution.limits]
+        execution.policy = replace(execution.policy, limits=dict(limits[:DIMENSIONS_MAX]))
+        execution.adopts_limits = False
     timeouts = None if execution.policy is None else execution.policy.timeout_policy
     if had_timeouts or timeouts is None or timeouts.execution_deadline_ms is None:
         return

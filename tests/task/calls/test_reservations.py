@@ -359,3 +359,19 @@ async def test_waiters_whose_budget_is_spent_leave_a_quotas_slot_to_the_next(sim
     await budget.report({"tokens": 100})
     await sim.advance(61)
     assert (await last.state(), billed) == ("completed", [1, 2])
+
+
+@ff.handler(limits={"tokens": 10, "cents": 10})
+async def thrifty(task: Task) -> None:
+    await task.report_usage(tokens=15, cents=50)
+
+
+async def test_a_replay_before_the_first_claim_keeps_the_handlers_other_limits(sim):
+    await ff.pause_lane("default")
+    run = await ff.submit(thrifty)
+    await run.cancel()
+    await run.replay(limits={"tokens": 20})
+    await ff.resume_lane("default")
+    with pytest.raises(RunFailed, match="50 of 10 cents"):
+        await run.result()
+    assert (await cost_of(run)).limits == {"tokens": 20, "cents": 10}
