@@ -292,3 +292,20 @@ async def test_the_first_declaration_keeps_times_that_an_operator_may_have_chang
     )
     info = await bed.execute(DescribeScheduleArgs(**NAMED))
     assert info.timing.every_ms == (3 if is_changed else 2) * PERIOD_MS
+
+
+@on("memory", "http")
+async def test_a_soft_override_leaves_the_hard_limit_to_the_declaration(ff, sim):
+    budget = await ff.create_budget("team", hard={"cents": 1})
+    await budget.change_limits(soft={"tokens": 5})
+    assert [entry.setting for entry in (await budget.status()).overrides] == ["soft.tokens"]
+    await sim.deploy(release(9))
+    assert (await budget.status()).hard_limits["tokens"] == 9
+
+
+@on("memory", "http")
+async def test_concurrent_changes_of_a_hard_and_a_soft_limit_both_apply(ff, sim):
+    budget = await ff.create_budget("team", hard={"tokens": 9}, soft={"tokens": 4})
+    await asyncio.gather(budget.change_limits(hard={"tokens": 5}), budget.change_limits(soft={"tokens": 3}))
+    changed = await budget.status()
+    assert (changed.hard_limits, changed.soft_limits) == ({"tokens": 5}, {"tokens": 3})

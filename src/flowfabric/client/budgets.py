@@ -114,8 +114,7 @@ class Budget:
         hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
 
         async def change(sender: Sender) -> None:
-            current = await sender.execute(GetBudgetStatusArgs(budget_id=self.budget_id))
-            await sender.execute(limits_change(current, hard, soft, reason))
+            await sender.execute(limits_change(self.budget_id, hard, soft, reason))
 
         await journalled(self._sender, ("budget.change_limits", self.name), change, None, (hard, soft))
 
@@ -170,17 +169,14 @@ def budget_creation(
     )
 
 
-def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
-    """Return the command that changes a budget's hard and soft limits.
-
-    If a dimension is given only a hard or only a soft limit, its other limit is copied from ``current``.
-    """
+def limits_change(budget_id: str, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
+    """Return the command that changes the given limits of a budget, and no others."""
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
     return ChangeBudgetLimitsArgs(
-        budget_id=current.budget_id,
+        budget_id=budget_id,
         dimensions=dimensions,
-        hard_limits=_limits(dimensions, {**current.hard_limits, **hard}),
-        soft_limits=_limits(dimensions, {**current.soft_limits, **soft}),
+        hard_limits=tuple(map(hard.get, dimensions)),
+        soft_limits=tuple(map(soft.get, dimensions)),
         reason=reason,
     )
 

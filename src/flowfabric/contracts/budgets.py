@@ -33,6 +33,7 @@ from flowfabric.errors import InvalidInput
 
 Dimensions: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=DIMENSIONS_MAX)]
 Amounts: TypeAlias = Annotated[tuple[Amount, ...], Meta(max_length=DIMENSIONS_MAX)]
+_LimitChanges: TypeAlias = Annotated[tuple[Amount | None, ...], Meta(max_length=DIMENSIONS_MAX)]
 AmountByDimension: TypeAlias = Annotated[dict[Name, Amount], Meta(max_length=DIMENSIONS_MAX)]
 
 
@@ -157,8 +158,10 @@ class ChangeBudgetLimitsArgs(Command[BudgetLimitsChanged]):
 
     budget_id: BudgetId
     dimensions: Dimensions
-    hard_limits: Amounts
-    soft_limits: Amounts
+    hard_limits: _LimitChanges
+    """The new hard limit of each dimension, or None to leave it unchanged."""
+    soft_limits: _LimitChanges
+    """The new soft limit of each dimension, or None to leave it unchanged."""
     reason: Text = ""
     """The reason for the change, recorded in the operator log."""
 
@@ -366,7 +369,7 @@ class ReconcileBudgetCountersArgs(Command[BudgetReconciled]):
     budget_id: BudgetId
 
 
-def require_parallel(dimensions: tuple[str, ...], **lists: tuple[int, ...]) -> None:
+def require_parallel(dimensions: tuple[str, ...], **lists: tuple[int | None, ...]) -> None:
     """Raise ``InvalidInput`` if any list's length differs from that of ``dimensions``."""
     for field, amounts in lists.items():
         if len(amounts) != len(dimensions):

@@ -106,9 +106,8 @@ async def reset_budget(request: ApiRequest) -> Response:
 async def change_budget_limits(request: ApiRequest) -> Response:
     """Override a budget's limits. Limits that are not named stay unchanged."""
     budget_id, limits = request.path_id("budget_id"), await request.document(BudgetLimits)
-    current = await request.execute_internal(GetBudgetStatusArgs(budget_id=budget_id))
     return request.respond(
-        await request.execute(limits_change(current, limits.hard, limits.soft, limits.reason))
+        await request.execute(limits_change(budget_id, limits.hard, limits.soft, limits.reason))
     )
 
 

@@ -53,7 +53,7 @@ async def change_limits(request: PageRequest) -> Dialog:
         changed = {key: limit for key, limit in limits.items() if limit is not None}
         if not changed:
             return FlashMessage(f"No limit of {name} was changed.")
-        await request.execute(limits_change(budget, changed, {}, reason))
+        await request.execute(limits_change(budget.budget_id, changed, {}, reason))
         return FlashMessage(f"Changed the limits of {name}.")
 
     return Dialog(

@@ -131,12 +131,12 @@ def change_budget_limits(work: Work, args: ChangeBudgetLimitsArgs) -> BudgetLimi
     """
     budget = work.edit(get_budget(work, args.budget_id))
     old_hard, old_soft = budget.hard_limits, budget.soft_limits
-    # The command carries both limits of each dimension. Only the changed limits become overrides.
     changes: dict[str, SettingValue] = {}
     for dimension, hard, soft in zip(args.dimensions, args.hard_limits, args.soft_limits, strict=True):
-        if hard != old_hard.get(dimension):
+        if hard is not None:
             changes[HARD + dimension] = hard
-        if soft != old_soft.get(dimension, 0):
+        # A caller that sends both limits gives 0 for a soft limit that does not exist.
+        if soft is not None and (soft or SOFT + dimension in _settings_of(budget).in_force):
             changes[SOFT + dimension] = soft
     _apply(work, budget, overrides.override(work, _settings_of(budget), changes, args.reason))
     require_dimensions(budget.hard_limits)
