@@ -309,3 +309,16 @@ async def test_concurrent_changes_of_a_hard_and_a_soft_limit_both_apply(ff, sim)
     await asyncio.gather(budget.change_limits(hard={"tokens": 5}), budget.change_limits(soft={"tokens": 3}))
     changed = await budget.status()
     assert (changed.hard_limits, changed.soft_limits) == ({"tokens": 5}, {"tokens": 3})
+
+
+@on("memory", "http")
+async def test_setting_the_declared_value_removes_an_equal_override(ff, sim):
+    async def override():
+        await ff.budget("team").change_limits(hard={"tokens": 2})
+        await ff.quota("mail").change_limits(max_concurrent=2)
+
+    await sim.deploy(release(1))
+    await override()
+    await sim.deploy(release(2))
+    await override()
+    assert (await ff.budget("team").status()).overrides == (await ff.quota("mail").limits()).overrides == ()

@@ -112,10 +112,10 @@ def override(work: Work, settings: Settings, changes: Mapping[str, SettingValue]
     overrides, in_force = {entry.setting: entry for entry in settings.overrides}, settings.in_force
     for setting, value in changes.items():
         declared = settings.declared.get(setting)
-        if value == in_force.get(setting):
-            continue
         if value == declared and not settings.may_hide_overrides:
-            del overrides[setting]
+            overrides.pop(setting, None)
+            continue
+        if value == in_force.get(setting):
             continue
         overrides[setting] = Override(
             setting=setting,
