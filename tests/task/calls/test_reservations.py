@@ -375,3 +375,14 @@ async def test_a_replay_before_the_first_claim_keeps_the_handlers_other_limits(s
     with pytest.raises(RunFailed, match="50 of 10 cents"):
         await run.result()
     assert (await cost_of(run)).limits == {"tokens": 20, "cents": 10}
+
+
+async def test_nested_blocks_that_can_never_fit_together_are_refused(sim):
+    async def body(task):
+        async with task.reserve(tokens=70):
+            await task.step("inner", pay, task, 40)
+
+    await team(on_hard_limit="pause")
+    run = await start(body)
+    await sim.settle()
+    assert (await run.state(), billed) == ("failed", [])

@@ -238,11 +238,14 @@ def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare |
 def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], own: Deltas) -> OverLimit:
     """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
 
-    If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``.
+    If the amount, with those of the enclosing blocks, is larger than the limit itself, it can never fit, so
+    the action is always ``DENY``.
     """
     budget = report.budget
-    too_large = [name for name in exceeded if report.deltas.get(name, 0) > budget.hard_limits[name]]
     needed = added(report.deltas, own)
+    too_large = [
+        name for name in exceeded if report.deltas.get(name) and needed[name] > budget.hard_limits[name]
+    ]
     spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
     dimension = (too_large or spent or exceeded)[0]
     action = OnHardLimit.DENY if too_large else budget.on_hard_limit
