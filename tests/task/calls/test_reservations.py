@@ -8,6 +8,8 @@ import pytest
 
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.audit import audit
+from flowfabric.client.budgets import budget_creation
+from flowfabric.contracts.budgets import DeclareBudgetArgs
 from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
@@ -385,4 +387,17 @@ async def test_nested_blocks_that_can_never_fit_together_are_refused(sim):
     await team(on_hard_limit="pause")
     run = await start(body)
     await sim.settle()
+    assert (await run.state(), billed) == ("failed", [])
+
+
+@pytest.mark.parametrize(("tokens", "action"), [(50, "pause"), (50, "cancel"), (100, "deny")])
+async def test_a_waiting_reservation_is_refused_once_new_settings_would_refuse_it(sim, tokens, action):
+    budget = await team(on_hard_limit="pause")
+    await budget.report({"tokens": 40})
+    run = await ff.submit(ask, 80, budgets=["team"])
+    await sim.settle()
+    assert await run.state() == "rate_limited"
+    changed = budget_creation("team", ff.namespace, hard={"tokens": tokens}, on_hard_limit=action)
+    await ff.engine.execute(DeclareBudgetArgs(budget=changed))
+    await sim.advance(1)
     assert (await run.state(), billed) == ("failed", [])

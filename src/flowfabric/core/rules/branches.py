@@ -64,7 +64,7 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.budgets.manage import applies_to, fits, fits_once_settled
+from flowfabric.core.rules.budgets.manage import applies_to, denies, fits, fits_once_settled
 from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.journal import GIVEN_UP, has_entries, journal_entry, journal_wait
 from flowfabric.core.rules.shared.fencing import fenced
@@ -264,7 +264,7 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     if wanted.until_open:
         return budget.closed_at is None
     # A budget is split only while every amount that it has made an execution wait for fits.
-    if usage.sharing is not None:
+    if usage.sharing is not None or denies(budget, wanted.dimension, wanted.amount):
         return True
     is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount)
     if is_refused and budget.on_hard_limit is OnHardLimit.CANCEL:

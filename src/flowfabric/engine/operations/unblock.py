@@ -128,7 +128,7 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
     """Return a page of the executions that wait for a budget and should be unblocked.
 
     These are the executions whose requested amount now fits into the budget, and those that the budget now
-    has to cancel.
+    has to refuse or cancel.
     """
     store, is_open = engine.store, budget.closed_at is None
     rows = await store.read_index(WAITING, budget.budget_id, limit=PAGE) if is_open else []
@@ -142,7 +142,11 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
         is_enforced = budget.enforcement_mode is EnforcementMode.STRICT
         room = limit - usage.usage.get(dimension, 0) if limit and is_enforced else None
         if is_open:
-            rows += await store.read_index(WANTED, scope, upto=room and max(0, room), limit=PAGE)
+            may_wait = budget.on_hard_limit in (OnHardLimit.PAUSE, OnHardLimit.CANCEL)
+            upto = max(0, room) if room is not None and may_wait else None
+            rows += await store.read_index(WANTED, scope, upto=upto, limit=PAGE)
+            if limit and upto is not None and budget.on_hard_limit is OnHardLimit.PAUSE:
+                rows += await store.read_index(WANTED, scope, after=(limit + 1, ""), limit=PAGE)
         if room is not None and budget.on_hard_limit is OnHardLimit.CANCEL:
             unspent = room + usage.reserved.get(dimension, 0)
             rows += await store.read_index(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)

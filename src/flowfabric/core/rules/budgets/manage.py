@@ -14,6 +14,7 @@ from flowfabric.contracts.budgets import (
     BudgetStatus,
     EnforcementMode,
     GetBudgetStatusArgs,
+    OnHardLimit,
     ResetBudgetArgs,
     ResetBudgetResult,
 )
@@ -152,6 +153,13 @@ def fits(budget: Budget, usage: dict[str, int], dimension: str, amount: int) -> 
 def fits_once_settled(budget: Budget, usage: BudgetUsage, dimension: str, amount: int) -> bool:
     """Return whether ``amount`` would fit within the hard limit if open reservations were not counted."""
     return fits(budget, usage.usage, dimension, amount - usage.reserved.get(dimension, 0))
+
+
+def denies(budget: Budget, dimension: str, amount: int) -> bool:
+    """Return whether an amount that does not fit is refused at once, instead of waiting or cancelling."""
+    return budget.on_hard_limit in (OnHardLimit.DENY, OnHardLimit.FAIL) or not fits(
+        budget, {}, dimension, amount
+    )
 
 
 def open_or_close(work: Work, budget: Budget, usage: BudgetUsage) -> None:
