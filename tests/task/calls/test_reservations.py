@@ -10,6 +10,7 @@ from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.audit import audit
 from flowfabric.client.budgets import budget_creation
 from flowfabric.contracts.budgets import DeclareBudgetArgs
+from flowfabric.contracts.events import FROM_START, Family, TailEventsArgs
 from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
@@ -401,3 +402,25 @@ async def test_a_waiting_reservation_is_refused_once_new_settings_would_refuse_i
     await ff.engine.execute(DeclareBudgetArgs(budget=changed))
     await sim.advance(1)
     assert (await run.state(), billed) == ("failed", [])
+
+
+@pytest.mark.parametrize("crossing", ["report", "lapse"])
+async def test_a_soft_limit_publishes_one_event_however_it_is_crossed(sim, crossing):
+    async def body(task):
+        async with task.reserve(tokens=60) as spent:
+            await task.step("first", asyncio.sleep, 0)
+            await task.wait_for_signal("go")
+            spent.settle(tokens=1)
+
+    budget = await team(500, soft={"tokens": 50})
+    run = await start(body)
+    await sim.settle()
+    if crossing == "report":
+        await budget.report({"tokens": 55})
+        await run.signal("go")
+    else:
+        await run.cancel()
+    await sim.advance(600)
+    await budget.report({"tokens": 100})
+    tail = await ff.engine.execute(TailEventsArgs(families=frozenset({Family.BUDGET}), after=FROM_START))
+    assert [event.name for event in tail.events] == ["soft_breach"]

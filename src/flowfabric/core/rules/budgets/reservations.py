@@ -67,6 +67,8 @@ from flowfabric.core.rules.budgets.usage import (
     note_refusal,
     record_breaches,
     refuse,
+    settled_usage,
+    warn_of_soft_limits,
 )
 from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, spends_for_rollback
 from flowfabric.core.rules.shared.shares import count_in_share, net
@@ -146,7 +148,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
             report = Report(budget, args.execution_id, amounts)
             return _refuse(work, report, usage, exceeded, args.own_amounts)
     ledger = ledger_of(work, budget, args.execution_id)
-    _mark_spent(usage, ledger, _still_open(work, execution, ledger))
+    _mark_spent(work, budget, usage, ledger, _still_open(work, execution, ledger))
     _add_reservation(ledger, replace(reservation, amounts=amounts))
     ledger.lease_expires_at = lease.expires_at
     _change_usage(work, budget, usage, amounts, typical=amounts)
@@ -186,7 +188,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     spent = known_amounts(budget, args.spent) if reservation.known_dimensions_only else args.spent
     deltas = added(spent, negated(reservation.amounts))
     usage, ledger = _share_or_usage(work, budget, deltas), ledger_of(work, budget, args.execution_id)
-    settled_before = added(usage.usage, negated(usage.reserved)) if isinstance(usage, BudgetUsage) else {}
+    settled_before = settled_usage(usage) if isinstance(usage, BudgetUsage) else {}
     if not reservation.has_lapsed:
         usage.reserved = net(usage.reserved, negated(reservation.amounts))
     _remove_reservation(ledger, reservation)
@@ -195,6 +197,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     if spent and isinstance(usage, BudgetUsage):
         settled = added(usage.usage, negated(usage.reserved))
         record_breaches(work, Report(budget, args.execution_id, spent), usage, settled_before, settled)
+        warn_of_soft_limits(work, budget, args.execution_id, usage, settled_before)
         _wake_refused(work, budget, usage)
     return UsageSettled()
 
@@ -220,7 +223,7 @@ def lapse_reservations(work: Work, args: LapseReservationsArgs) -> Settled:
     if len(kept) == len(ledger.open_reservations):
         return Settled(action="kept")
     usage = _share_or_usage(work, budget, {})
-    _mark_spent(usage, ledger, kept)
+    _mark_spent(work, budget, usage, ledger, kept)
     if isinstance(usage, BudgetUsage):
         _wake_refused(work, budget, usage)
     return Settled(action="lapsed")
@@ -346,14 +349,20 @@ def _still_open(work: Work, execution: Execution | None, ledger: BudgetLedger) -
     }
 
 
-def _mark_spent(usage: EscrowShare | BudgetUsage, ledger: BudgetLedger, kept: set[str]) -> None:
+def _mark_spent(
+    work: Work, budget: Budget, usage: EscrowShare | BudgetUsage, ledger: BudgetLedger, kept: set[str]
+) -> None:
     """Mark the ledger's open reservations as spent, except those whose ids are in ``kept``.
 
     ``usage`` and ``ledger`` must be editable copies.
     """
     for reservation in ledger.open_reservations:
         if reservation.reservation_id not in kept:
+            # A budget that is split is below its soft limits.
+            before = settled_usage(usage) if isinstance(usage, BudgetUsage) else {}
             usage.reserved = net(usage.reserved, negated(reservation.amounts))
+            if isinstance(usage, BudgetUsage):
+                warn_of_soft_limits(work, budget, ledger.spender, usage, before)
     ledger.reservations = tuple(
         reservation if reservation.reservation_id in kept else replace(reservation, has_lapsed=True)
         for reservation in ledger.reservations

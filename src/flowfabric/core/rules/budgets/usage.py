@@ -189,6 +189,7 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     after = added(usage.usage, deltas)
     if not report.already_spent and (over := _enforced_limit(report, after)):
         return refuse(work, report, usage, over)
+    settled_before = settled_usage(usage)
     before, usage.usage = usage.usage, after
     usage.revision += 1
     charge(ledger_of(work, budget, report.spender), deltas)
@@ -197,7 +198,9 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     if exhausted and budget.closed_at is None:
         close_budget(work, work.edit(budget), exhausted)
     split_usage(work, budget, usage, deltas)
-    return record_breaches(work, report, usage, before, after)
+    result = record_breaches(work, report, usage, before, after)
+    warn_of_soft_limits(work, budget, report.spender, usage, settled_before)
+    return result
 
 
 def _repeated(work: Work, report: Report) -> ReportUsageResult:
@@ -322,8 +325,6 @@ def record_breaches(
         usage.breach_count += 1
         usage.last_breach_at, usage.last_breach_dimension = work.now, hard
         _publish_breaches(work, report, "hard_breach", budget.hard_limits, before=before, after=after)
-    if budget.on_soft_limit is OnSoftLimit.WARN:
-        _publish_breaches(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
     enforced = _enforced_limit(report, after)
     if enforced:
         _cancel_attached(work, budget)
@@ -334,6 +335,19 @@ def record_breaches(
     usage.soft_breach_count += 1
     limit = budget.hard_limits[over] if hard else budget.soft_limits[over]
     return UsageSoftBreach(dimension=over, current_usage=after[over], soft_limit=limit)
+
+
+def settled_usage(usage: BudgetUsage) -> Deltas:
+    """Return a budget's usage without its open reservations."""
+    return {name: amount - usage.reserved.get(name, 0) for name, amount in usage.usage.items()}
+
+
+def warn_of_soft_limits(work: Work, budget: Budget, spender: str, usage: BudgetUsage, before: Deltas) -> None:
+    """Publish an event for each soft limit that the settled usage has crossed since it was ``before``."""
+    if budget.on_soft_limit is OnSoftLimit.WARN:
+        after = settled_usage(usage)
+        report = Report(budget, spender, after)
+        _publish_breaches(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
 
 
 def _publish_breaches(
