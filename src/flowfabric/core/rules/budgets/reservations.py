@@ -241,13 +241,14 @@ def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare |
 def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], own: Deltas) -> OverLimit:
     """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
 
-    If the amount, with those of the enclosing blocks, is larger than the limit itself, it can never fit, so
-    the action is always ``DENY``.
+    If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``. A pause
+    is denied too if the amount can never fit beside those of the enclosing blocks.
     """
     budget = report.budget
     needed = added(report.deltas, own)
+    least = needed if budget.on_hard_limit is OnHardLimit.PAUSE else report.deltas
     too_large = [
-        name for name in exceeded if report.deltas.get(name) and needed[name] > budget.hard_limits[name]
+        name for name in exceeded if report.deltas.get(name) and least[name] > budget.hard_limits[name]
     ]
     spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
     dimension = (too_large or spent or exceeded)[0]
