@@ -113,8 +113,9 @@ class Budget:
             BudgetNotFound: the budget does not exist.
         """
         hard, soft = amounts(hard, "hard"), amounts(soft, "soft")
-        change = limits_change(await self.status(), hard, soft, reason)
-        await self._engine.execute(change, namespace=self._namespace)
+        await self._engine.execute(
+            limits_change(self.budget_id, hard, soft, reason), namespace=self._namespace
+        )
 
     async def remove_overrides(self, *settings: str, reason: str = "") -> tuple[Override, ...]:
         """Restore the declared limits, and return the removed overrides.
@@ -167,17 +168,14 @@ def budget_creation(
     )
 
 
-def limits_change(current: BudgetStatus, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
-    """Return the command that changes a budget's hard and soft limits.
-
-    If a dimension is given only a hard or only a soft limit, its other limit is copied from ``current``.
-    """
+def limits_change(budget_id: str, hard: Amounts, soft: Amounts, reason: str) -> ChangeBudgetLimitsArgs:
+    """Return the command that changes the given limits of a budget, and no others."""
     dimensions = tuple(dict.fromkeys((*hard, *soft)))
     return ChangeBudgetLimitsArgs(
-        budget_id=current.budget_id,
+        budget_id=budget_id,
         dimensions=dimensions,
-        hard_limits=_limits(dimensions, {**current.hard_limits, **hard}),
-        soft_limits=_limits(dimensions, {**current.soft_limits, **soft}),
+        hard_limits=tuple(map(hard.get, dimensions)),
+        soft_limits=tuple(map(soft.get, dimensions)),
         reason=reason,
     )
 

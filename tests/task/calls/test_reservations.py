@@ -8,7 +8,12 @@ import pytest
 
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.audit import audit
+from flowfabric.client.budgets import budget_creation
+from flowfabric.contracts.budgets import DeclareBudgetArgs
+from flowfabric.contracts.events import FROM_START, Family, TailEventsArgs
+from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.spending import ListBudgetsArgs, ListTopSpendersArgs, ReadCostArgs
 from flowfabric.testing import simulate
 
@@ -298,3 +303,124 @@ async def test_pages_have_each_budget_once_also_if_periods_begin_between_them(si
         await budget.reset()
     rest = await ff.engine.execute(ListBudgetsArgs(after=first.next_after))
     assert sorted(one.name for one in first.budgets + rest.budgets) == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+async def test_a_report_counts_although_the_run_was_cancelled_during_the_call(sim, in_step):
+    async def call(task):
+        await task.report_usage(tokens=3)
+        await ff.engine.execute(
+            CancelExecutionArgs(execution_id=task.execution_id, reason="", source=OPERATOR_OVERRIDE)
+        )
+        await task.report_usage(tokens=50)
+        billed.append("went on")
+
+    budget = await team()
+    run = await start(lambda task: task.step("call", call, task) if in_step else call(task))
+    await sim.settle()
+    assert (await run.state(), billed) == ("cancelled", [])
+    assert (await counted(budget), (await cost_of(run)).own) == ((53, 0), {"tokens": 53})
+
+
+async def test_each_try_of_a_step_that_times_out_counts_its_report(sim):
+    async def call(task):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await task.report_usage(tokens=10)
+
+    budget = await team()
+    run = await start(
+        lambda task: task.with_options(timeout=0.01, retries=1, backoff=0).step("call", call, task)
+    )
+    with pytest.raises(RunFailed):
+        await run.result()
+    assert await counted(budget) == (20, 0)
+
+
+async def test_a_report_in_a_finally_block_counts_once_across_a_wait(sim):
+    async def body(task):
+        try:
+            await task.sleep(3 * DAY)
+        finally:
+            await task.report_usage(tokens=10)
+
+    budget = await team()
+    await (await start(body)).result()
+    assert await counted(budget) == (10, 0)
+
+
+@pytest.mark.parametrize("key", [None, "acme"])
+async def test_waiters_whose_budget_is_spent_leave_a_quotas_slot_to_the_next(sim, key):
+    budget = await team()
+    await ff.create_quota("mail", max_requests=1, per=60)
+    await (await ff.submit(ask, 1, quota="mail", quota_key=key)).result()
+    for _ in range(15):
+        await ff.submit(ask, 1, quota="mail", quota_key=key, budgets=["team"])
+    last = await ff.submit(ask, 2, quota="mail", quota_key=key)
+    await sim.settle()
+    await budget.report({"tokens": 100})
+    await sim.advance(61)
+    assert (await last.state(), billed) == ("completed", [1, 2])
+
+
+@ff.handler(limits={"tokens": 10, "cents": 10})
+async def thrifty(task: Task) -> None:
+    await task.report_usage(tokens=15, cents=50)
+
+
+async def test_a_replay_before_the_first_claim_keeps_the_handlers_other_limits(sim):
+    await ff.pause_lane("default")
+    run = await ff.submit(thrifty)
+    await run.cancel()
+    await run.replay(limits={"tokens": 20})
+    await ff.resume_lane("default")
+    with pytest.raises(RunFailed, match="50 of 10 cents"):
+        await run.result()
+    assert (await cost_of(run)).limits == {"tokens": 20, "cents": 10}
+
+
+async def test_nested_blocks_that_can_never_fit_together_are_refused(sim):
+    async def body(task):
+        async with task.reserve(tokens=70):
+            await task.step("inner", pay, task, 40)
+
+    await team(on_hard_limit="pause")
+    run = await start(body)
+    await sim.settle()
+    assert (await run.state(), billed) == ("failed", [])
+
+
+@pytest.mark.parametrize(("tokens", "action"), [(50, "pause"), (50, "cancel"), (100, "deny")])
+async def test_a_waiting_reservation_is_refused_once_new_settings_would_refuse_it(sim, tokens, action):
+    budget = await team(on_hard_limit="pause")
+    await budget.report({"tokens": 40})
+    run = await ff.submit(ask, 80, budgets=["team"])
+    await sim.settle()
+    assert await run.state() == "rate_limited"
+    changed = budget_creation("team", ff.namespace, hard={"tokens": tokens}, on_hard_limit=action)
+    await ff.engine.execute(DeclareBudgetArgs(budget=changed))
+    await sim.advance(1)
+    assert (await run.state(), billed) == ("failed", [])
+
+
+@pytest.mark.parametrize("crossing", ["report", "lapse"])
+async def test_a_soft_limit_publishes_one_event_however_it_is_crossed(sim, crossing):
+    async def body(task):
+        async with task.reserve(tokens=60) as spent:
+            await task.step("first", asyncio.sleep, 0)
+            await task.wait_for_signal("go")
+            spent.settle(tokens=1)
+
+    budget = await team(500, soft={"tokens": 50})
+    run = await start(body)
+    await sim.settle()
+    if crossing == "report":
+        await budget.report({"tokens": 55})
+        await run.signal("go")
+    else:
+        await run.cancel()
+    await sim.advance(600)
+    await budget.report({"tokens": 100})
+    tail = await ff.engine.execute(TailEventsArgs(families=frozenset({Family.BUDGET}), after=FROM_START))
+    assert [event.name for event in tail.events] == ["soft_breach"]

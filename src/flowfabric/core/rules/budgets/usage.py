@@ -122,7 +122,7 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     """Count usage reported by the holder of an execution's lease.
 
     A report that races with the loss of the lease still counts, because the money was spent. The commit
-    therefore does not check the execution's version.
+    therefore does not check the execution's version, and a late report needs no current lease.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the lease.
@@ -131,12 +131,15 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
         InvalidInput: a total exceeds 2**53-1, or the budget has too many dimensions in this period.
     """
     execution = work.execution(args.execution_id, unchecked=True)
-    check_lease(work, execution, args.fence)
+    if not args.is_late:
+        check_lease(work, execution, args.fence)
     budget, deltas = budget_of(work, execution, args.budget_id), summed(args.dimensions, args.deltas)
     if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
         return UsageApplied()
     is_exempt = spends_for_rollback(execution)
-    report = Report(budget, args.execution_id, deltas, already_spent=args.already_spent or is_exempt)
+    report = Report(
+        budget, args.execution_id, deltas, already_spent=args.already_spent or args.is_late or is_exempt
+    )
     result = count_report(work, report, args.dedup_key)
     if is_exempt and isinstance(result, UsageHardBreach):
         return UsageSoftBreach(
@@ -186,6 +189,7 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     after = added(usage.usage, deltas)
     if not report.already_spent and (over := _enforced_limit(report, after)):
         return refuse(work, report, usage, over)
+    settled_before = settled_usage(usage)
     before, usage.usage = usage.usage, after
     usage.revision += 1
     charge(ledger_of(work, budget, report.spender), deltas)
@@ -194,7 +198,9 @@ def count_report(work: Work, report: Report, dedup_key: str | None) -> ReportUsa
     if exhausted and budget.closed_at is None:
         close_budget(work, work.edit(budget), exhausted)
     split_usage(work, budget, usage, deltas)
-    return record_breaches(work, report, usage, before, after)
+    result = record_breaches(work, report, usage, before, after)
+    warn_of_soft_limits(work, budget, report.spender, usage, settled_before)
+    return result
 
 
 def _repeated(work: Work, report: Report) -> ReportUsageResult:
@@ -319,8 +325,6 @@ def record_breaches(
         usage.breach_count += 1
         usage.last_breach_at, usage.last_breach_dimension = work.now, hard
         _publish_breaches(work, report, "hard_breach", budget.hard_limits, before=before, after=after)
-    if budget.on_soft_limit is OnSoftLimit.WARN:
-        _publish_breaches(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
     enforced = _enforced_limit(report, after)
     if enforced:
         _cancel_attached(work, budget)
@@ -331,6 +335,19 @@ def record_breaches(
     usage.soft_breach_count += 1
     limit = budget.hard_limits[over] if hard else budget.soft_limits[over]
     return UsageSoftBreach(dimension=over, current_usage=after[over], soft_limit=limit)
+
+
+def settled_usage(usage: BudgetUsage) -> Deltas:
+    """Return a budget's usage without its open reservations."""
+    return {name: amount - usage.reserved.get(name, 0) for name, amount in usage.usage.items()}
+
+
+def warn_of_soft_limits(work: Work, budget: Budget, spender: str, usage: BudgetUsage, before: Deltas) -> None:
+    """Publish an event for each soft limit that the settled usage has crossed since it was ``before``."""
+    if budget.on_soft_limit is OnSoftLimit.WARN:
+        after = settled_usage(usage)
+        report = Report(budget, spender, after)
+        _publish_breaches(work, report, "soft_breach", budget.soft_limits, before=before, after=after)
 
 
 def _publish_breaches(
