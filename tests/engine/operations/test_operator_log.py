@@ -1,6 +1,7 @@
 """Reading the operator log: newest first, and with one entry for a bulk action on every store."""
 
 import random
+from contextvars import ContextVar
 
 import pytest
 
@@ -115,9 +116,12 @@ async def test_the_runs_of_a_bulk_action_are_not_read_and_expire_with_the_log(si
         await write(store, [event(kind)])
 
     async def counted(self, *args):
-        read.extend(entries := await read_entries(self, *args))
+        entries = await read_entries(self, *args)
+        read.extend(entries if is_own.get() else ())  # The engine's notifications read the log too.
         return entries
 
+    is_own = ContextVar("is_own", default=False)
+    is_own.set(True)
     monkeypatch.setattr(type(store), "read_entries", counted)
     assert (
         len((await sim.engine.execute(ReadOperatorLogArgs(), namespace="default")).actions) == len(read) == 2
