@@ -337,7 +337,7 @@ async def test_the_table_has_results_after_all_codecs_but_offload(database, code
 
 
 @only("sqlite")
-async def test_an_async_codec_is_refused_for_a_sync_function_in_the_event_loop(database):
+async def test_an_async_codec_is_left_out_for_a_sync_function_in_the_event_loop(database, caplog):
     ff = FlowFabric("memory://", codec=AsyncReverse())
 
     @ff.handler
@@ -345,9 +345,9 @@ async def test_an_async_codec_is_refused_for_a_sync_function_in_the_event_loop(d
         await task.step("pay", database.once(task, pay))
 
     async with simulate(ff):
-        with pytest.raises(RunFailed, match="'reverse' is async"):
-            await (await ff.submit(checkout)).result()
-    assert database.counts() == (0, 0)
+        await (await ff.submit(checkout)).result()
+    assert database.counts() == (1, 1)
+    assert "'reverse' is async" in caplog.text
 
 
 @only("sqlite")

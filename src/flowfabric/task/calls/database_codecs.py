@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 Wait: TypeAlias = "Callable[[Coroutine[Any, Any, Any]], Any]"
 """A function that awaits a coroutine from sync code without blocking the event loop."""
+
+log = logging.getLogger("flowfabric.worker")
 
 
 class RowCodecs(Codecs):
@@ -65,18 +68,22 @@ class RowCodecs(Codecs):
             return await super()._call(name, method_name, data)
         result = getattr(self._codecs[name], method_name)(data)
         if inspect.isawaitable(result):
-            result = self._await_in_loop(name, result)
+            result = self._await_in_loop(name, result, is_encoding=method_name == "encode")
         return None if result is None else bytes(memoryview(result))
 
-    def _await_in_loop(self, name: str, awaitable: Awaitable[Any]) -> Any:
+    def _await_in_loop(self, name: str, awaitable: Awaitable[Any], *, is_encoding: bool) -> Any:
         if running_loop() is self._loop:
             if inspect.iscoroutine(awaitable):
                 awaitable.close()
-            raise InvalidInput(
+            problem = (
                 f"The codec {name!r} is async, so once(...) cannot call it from a sync function in the event "
-                "loop. Use an async_sessionmaker, or run the function with asyncio.to_thread.",
-                field="once",
+                "loop. Use an async_sessionmaker, or run the function with asyncio.to_thread."
             )
+            if not is_encoding:
+                raise InvalidInput(problem, field="once")
+            # Earlier releases ran such programs, with plain rows.
+            log.warning("%s The result's row is stored without that codec.", problem)
+            return None
 
         async def awaited() -> Any:
             return await awaitable
