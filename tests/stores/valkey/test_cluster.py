@@ -408,6 +408,21 @@ class TestChange:
         assert await record_of(store, record.key) == record
 
     @pytest.mark.server
+    @pytest.mark.parametrize("first", ["state", "record"])
+    async def test_a_record_is_found_whichever_key_of_its_slot_moves_first(
+        self, pair: Cluster, open_store: OpenStore, first: str
+    ) -> None:
+        store = await open_store(pair, shards=SHARDS)
+        record = counter(2, tag=tagged(2))
+        await store.commit(creation(record))
+        keys, owner, other = self.owners(pair, store, 2)
+        assert other.ask("CLUSTER", "SETSLOT", str(keys.slot), "IMPORTING", self.name_of(owner)) == b"+OK"
+        assert owner.ask("CLUSTER", "SETSLOT", str(keys.slot), "MIGRATING", self.name_of(other)) == b"+OK"
+        moved = keys.state if first == "state" else keys.record(record.key)
+        assert owner.ask("MIGRATE", "127.0.0.1", other.settings["port"], moved, "0", "5000") == b"+OK"
+        assert await record_of(store, record.key) == record
+
+    @pytest.mark.server
     async def test_a_commit_in_a_slot_that_is_moving_is_whole(
         self, pair: Cluster, open_store: OpenStore
     ) -> None:

@@ -235,7 +235,7 @@ class Client:
                     and redirect[0] == "ASK"
                     and (target := self._redirect_target(server, redirect))
                 ):
-                    replies = await _send_asking(target, commands)
+                    replies = await _send_asking(target, commands, replies)
                     redirect = _find_redirect(replies)
             except errors.StoreError:
                 self._servers.outdated = self.settings.cluster
@@ -266,11 +266,21 @@ class Client:
             )
 
 
-async def _send_asking(server: Server, commands: Sequence[Command]) -> list[Any]:
-    """Send commands once, with ``ASKING``, to the server that is importing their slot."""
+async def _send_asking(server: Server, commands: Sequence[Command], replies: list[Any]) -> list[Any]:
+    """Resend the commands that got ``ASK`` to the server that is importing their slot; return all replies.
+
+    The other commands keep their replies, because that server reports a key as absent until it has moved.
+    ``TIME`` and ``WAIT`` have no key and refer to the commands before them, so they follow a resent command.
+    """
+    positions: list[int] = []
+    for position, (command, reply) in enumerate(zip(commands, replies, strict=True)):
+        is_asked = isinstance(reply, ReplyError) and str(reply).startswith("ASK ")
+        if is_asked or (positions and command[0] in ("TIME", "WAIT")):
+            positions.append(position)
     asking: Command = ("ASKING",)
-    prefixed = [part for command in commands for part in (asking, command)]
-    return (await server.send(prefixed, Use.WRITING))[1::2]
+    prefixed = [part for position in positions for part in (asking, commands[position])]
+    resent = dict(zip(positions, (await server.send(prefixed, Use.WRITING))[1::2], strict=True))
+    return [resent.get(position, reply) for position, reply in enumerate(replies)]
 
 
 def _find_redirect(replies: list[Any]) -> list[str] | None:
