@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
+import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -58,15 +60,16 @@ class InlineEngine:
     @asynccontextmanager
     async def act(self) -> AsyncIterator[None]:
         """Open a savepoint, so that the commands in the block are atomic. See ``Borrowed.begin``."""
-        await self.store.begin()
-        try:
-            yield
-        except BaseException:
-            # Ignore a failed rollback, because the original error is more informative.
-            with suppress(errors.FlowFabricError):
-                await self.store.undo()
-            raise
-        await self.store.keep()
+        async with _exclusive_use(self.store):
+            await self.store.begin()
+            try:
+                yield
+            except BaseException:
+                # Ignore a failed rollback, because the original error is more informative.
+                with suppress(errors.FlowFabricError):
+                    await self.store.undo()
+                raise
+            await self.store.keep()
 
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command inside an ``act()`` block, and raise the error if the command is refused."""
@@ -129,3 +132,26 @@ class InlineEngine:
             namespace=self.namespace,
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
         )
+
+
+_locks: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""The lock of each connection that a call is using or waiting for, keyed by the connection's ``id()``."""
+_locks_guard: Final = threading.Lock()
+
+
+@asynccontextmanager
+async def _exclusive_use(store: Borrowed) -> AsyncIterator[None]:
+    """Wait until no other task or thread has a savepoint open on the store's connection.
+
+    Savepoints nest, so rolling back one call would also undo the writes of a concurrent call.
+    """
+    with _locks_guard:
+        lock = _locks.setdefault(
+            store.connection_id, asyncio.Lock() if store.is_awaited else threading.RLock()
+        )
+    if store.is_awaited:
+        async with lock:
+            yield
+    else:
+        with lock:
+            yield

@@ -196,6 +196,8 @@ class Borrowed(RecordStore, Protocol):
 
     is_awaited: bool
     """True for an async connection, False for a blocking connection."""
+    connection_id: int
+    """The ``id()`` of the application's connection, which several views may share."""
 
     async def begin(self) -> None:
         """Set a savepoint, and acquire the store's write lock if it has only one.

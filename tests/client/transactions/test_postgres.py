@@ -109,6 +109,25 @@ class ShoutingInBinary(TextBinaryLoader):
 
 
 class TestTransactions:
+    async def test_a_refused_call_does_not_undo_concurrent_calls(self, place: Place, app: FlowFabric) -> None:
+        await app.submit("double", 1, idempotency_key="taken")
+        party = await place.party(app)
+        await party.begin()
+
+        def submit(number: int, key: str | None) -> Any:
+            if place.driver != "psycopg":
+                return party.submit("double", number, idempotency_key=key)
+            return asyncio.to_thread(
+                app.within(party.connection).submit, "double", number, idempotency_key=key
+            )
+
+        first, refused, last = await asyncio.gather(
+            submit(2, None), submit(3, "taken"), submit(4, "free"), return_exceptions=True
+        )
+        await party.commit()
+        assert isinstance(refused, errors.IdempotencyConflict)
+        assert [await first.state(), await last.state()] == ["waiting", "waiting"]
+
     async def test_autocommit_is_refused(self, place: Place, app: FlowFabric) -> None:
         party = await place.party(app)
         if place.driver == "psycopg":

@@ -423,7 +423,9 @@ class PostgresStore(PackedLog):
         Return None if the type of the connection is not supported.
         """
         client = client_of(connection)
-        return None if client is None else BorrowedDatabase(client, self._connections.settings, self.clock)
+        if client is None:
+            return None
+        return BorrowedDatabase(client, id(connection), self._connections.settings, self.clock)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""

@@ -72,11 +72,13 @@ class BorrowedDatabase:
 
     Args:
         client: the adapter for the application's connection.
+        connection_id: the ``id()`` of that connection.
         settings: the store's connection settings.
         clock: the store's clock.
     """
 
-    def __init__(self, client: Client, settings: Settings, clock: StoreClock) -> None:
+    def __init__(self, client: Client, connection_id: int, settings: Settings, clock: StoreClock) -> None:
+        self.connection_id = connection_id
         self.is_awaited = client.is_awaited
         self._client = client
         self._settings = settings

@@ -90,6 +90,7 @@ class BorrowedFile:
         path: str,
         clock: StoreClock,
     ) -> None:
+        self.connection_id = id(app_connection)
         self._app_connection = app_connection
         self._connection = connection
         self._path = path
