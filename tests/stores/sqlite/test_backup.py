@@ -226,6 +226,24 @@ class TestAnotherFileOfThatName:
         await store.open()
         assert len(await store.list_keys("stream/")) == 50
 
+    async def test_an_old_log_is_refused_through_a_symbolic_link(
+        self, open_store: Any, path: str, tmp_path: Path
+    ) -> None:
+        store = await open_store()
+        back_up(path, str(tmp_path / "copy.db"), silent)
+        await store.commit(creation(counter()))
+        shutil.copyfile(f"{path}-wal", tmp_path / "log")
+        await store.close()
+        shutil.copyfile(tmp_path / "copy.db", path)
+        move(tmp_path / "log", f"{path}-wal")
+        link = tmp_path / "link.db"
+        link.symlink_to(path)
+        with pytest.raises(errors.StoreCorrupt, match=r"move \S*work.db-wal"):
+            await SqliteStore(str(link)).open()
+        with pytest.raises(errors.StoreCorrupt, match=r"move \S*work.db-wal"):
+            migrate(str(link))
+        assert content_of(path) == content_of(tmp_path / "copy.db")
+
     async def test_a_folder_that_was_copied_as_a_whole_has_its_log(
         self, open_store: Any, path: str, tmp_path: Path
     ) -> None:

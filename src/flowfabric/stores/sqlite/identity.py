@@ -79,9 +79,10 @@ class FileIdentity:
                 raise self._replaced("was overwritten with a backup")
 
     def _replaced(self, how: str) -> errors.StoreReplaced:
+        real = os.path.realpath(self._path)
         return errors.StoreReplaced(
             f"{self._path} {how} while it was open, so nothing can be written any more. Stop all processes "
-            f"that use it, remove {self._path}-wal and {self._path}-shm if they are still there, put the "
+            f"that use it, remove {real}-wal and {real}-shm if they are still there, put the "
             "correct database file in place, and restart the processes."
         )
 
@@ -111,9 +112,10 @@ def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
     finally:
         connection.close()
     if not is_own:
+        real = os.path.realpath(path)
         raise errors.StoreCorrupt(
-            f"{path} and its log do not fit together: {path}-wal belongs to the previous database file. "
-            f"Stop all processes that use the database, and move {path}-wal and {path}-shm away."
+            f"{path} and its log do not fit together: {real}-wal belongs to the previous database file. "
+            f"Stop all processes that use the database, and move {real}-wal and {real}-shm away."
         )
 
 
@@ -124,6 +126,7 @@ def _are_near(first: int, second: int) -> bool:
 def log_bytes(path: str) -> int:
     """Return the size of a database's write-ahead log in bytes, or 0 if there is none."""
     try:
-        return Path(f"{path}-wal").stat().st_size
+        # SQLite keeps the log beside the target of a symbolic link.
+        return Path(f"{os.path.realpath(path)}-wal").stat().st_size
     except FileNotFoundError:
         return 0

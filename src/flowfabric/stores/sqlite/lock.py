@@ -124,7 +124,9 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 def _open_lock_file(path: str) -> int:
-    """Open a database's lock file, creating it if needed."""
+    """Open a database's lock file, creating it if needed. Like SQLite's log, it is beside a link's target."""
+    if Path(path).is_symlink():
+        path = os.path.realpath(path)
     directory = Path(path).absolute().parent
     if not directory.is_dir():
         raise errors.StoreUnusable(

@@ -63,9 +63,12 @@ def migrate(path: str, driver: Driver | None = None) -> list[Migration]:
     chosen = driver or default_driver()
     lock = FileLock(path, chosen)
     try:
+        require_own_log(path, chosen, lock)
         connection = chosen.connect(path)
         try:
-            return migrate_connection(connection, path)
+            applied = migrate_connection(connection, path)
+            lock.note = str(FileIdentity(path, connection))
+            return applied
         finally:
             connection.close()
     finally:
