@@ -9,8 +9,8 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.stores.sqlite import SqliteStore, back_up, migrate
-from flowfabric.stores.sqlite.backup import LEAP
 from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver
+from flowfabric.stores.sqlite.schema import LEAP
 from tests.stores.builders import commit, counter, creation, event, payload, record_of, version_of
 
 
@@ -136,6 +136,26 @@ class TestBackup:
         await store.commit(commit(changes=creation(counter()).changes, events=[event(3)]))
         assert await version_of(store, counter().key) > lost + LEAP - 10
         assert [found.event for found in await store.read_events(cursor)] == [event(3)]
+
+    async def test_a_second_restore_reuses_no_number_and_no_log_of_the_first(
+        self, open_store: Any, path: str, tmp_path: Path, driver: Driver
+    ) -> None:
+        store = await open_store(driver=driver)
+        for copy in (tmp_path / "sunday.db", tmp_path / "monday.db"):
+            back_up(path, str(copy), silent, driver)
+            for number in range(2):
+                cursor = await store.last_event()
+                await store.close()
+                shutil.copyfile(copy, path)
+                await store.open()
+                await store.commit(commit(events=[event(number)]))
+                assert [found.event for found in await store.read_events(cursor)] == [event(number)]
+        shutil.copyfile(f"{path}-wal", tmp_path / "log")
+        await store.close()
+        shutil.copyfile(copy, path)
+        move(tmp_path / "log", f"{path}-wal")
+        with pytest.raises(errors.StoreCorrupt, match="do not fit together"):
+            await SqliteStore(path).open()
 
 
 class TestAnotherFileOfThatName:

@@ -10,24 +10,24 @@ from __future__ import annotations
 import os
 import secrets
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import default_driver
 from flowfabric.stores.sqlite.lock import FileLock
-from flowfabric.stores.sqlite.schema import check_ownership, rows_with_retry
+from flowfabric.stores.sqlite.schema import (
+    BACKUP_MARK,
+    FORMAT_3_MIGRATIONS,
+    LEAP,
+    check_ownership,
+    draw_schema_version,
+    rows_with_retry,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.stores.sqlite.driver import Driver
-
-LEAP: Final = 2**32
-"""The amount by which a backup's commit and event counters are advanced.
-
-The original database keeps issuing commit and event numbers until the backup is restored. The restored
-database must not issue these numbers again, mainly because subscribers use event numbers as cursors.
-"""
 
 
 def back_up(
@@ -96,12 +96,13 @@ def _finish(driver: Driver, path: str) -> None:
     """Turn the copy into a standalone file that can replace the original, and check its integrity."""
     copy = driver.connect(path)
     try:
-        # Give the backup a schema version far from the original's, so that ``identity.py`` can tell the two
-        # files apart. Setting the version is safe, because no other connection has the backup open.
-        version = (copy.schema_version() + 2**20 + secrets.randbits(29)) % 2**31
-        for pragma in ("fullfsync = 1", "journal_mode = DELETE", f"schema_version = {version}"):
+        for pragma in ("fullfsync = 1", "journal_mode = DELETE"):
             copy.rows(f"PRAGMA {pragma}")
-        copy.run("UPDATE state SET last_commit = last_commit + ?1, last_event = last_event + ?1", (LEAP,))
+        copy.run(f"CREATE TABLE IF NOT EXISTS {BACKUP_MARK} (unused)")
+        draw_schema_version(copy)
+        if copy.rows("SELECT max(number) FROM migration")[0][0] <= FORMAT_3_MIGRATIONS:
+            # An earlier release may restore this backup, and ignores the mark.
+            copy.run("UPDATE state SET last_commit = last_commit + ?1, last_event = last_event + ?1", (LEAP,))
         if rows_with_retry(copy, "PRAGMA integrity_check(1)", path) != [("ok",)]:
             raise errors.StoreCorrupt(
                 "the store's file is damaged, so no backup was made. Stop all processes and restore an "

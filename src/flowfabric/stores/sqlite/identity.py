@@ -5,8 +5,9 @@ lost or corrupt the restored file. Likewise, a write-ahead log left by the old f
 new file.
 
 A file is therefore identified by its inode and its schema version. The schema version increases by one with
-each schema change, and a backup gets a distant value. The identity is checked after every commit and on every
-poll for changes, and is saved in the lock file for the next process that opens the database.
+each schema change, and a backup gets a distant value when it is made and again when it is first opened. The
+identity is checked after every commit and on every poll for changes, and is saved in the lock file for the
+next process that opens the database.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import hashlib
 import random
+import secrets
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -190,6 +191,12 @@ FORMAT_3_MIGRATIONS: Final = 6
 FORMAT_3_VIEW: Final = "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_latest_ms FROM main.state"
 """The statement that lets one connection read a file of format 3 as format 4, without changing the file."""
 
+BACKUP_MARK: Final = "ff_backup"
+"""The name of an empty table that marks a file as a backup, until a store first opens it."""
+
+LEAP: Final = 2**32
+"""How far the commit and event counters advance after a restore if the clock cannot be used."""
+
 _MIGRATION_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS migration ("
     "number INTEGER PRIMARY KEY, name TEXT NOT NULL, checksum TEXT NOT NULL, applied_at INTEGER NOT NULL)"
@@ -207,6 +214,8 @@ def migrate_connection(
     """
     check_ownership(connection, path)
     pending = pending_migrations(connection, path, migrations)
+    if is_backup(connection, path):
+        _adopt_backup(connection, path)
     rows_with_retry(connection, "PRAGMA journal_mode = WAL", path)
     if not pending:
         return []
@@ -221,6 +230,46 @@ def migrate_connection(
         connection.roll_back()
         raise
     return pending
+
+
+def is_backup(connection: Connection, path: str) -> bool:
+    """Return whether the file is a backup that no store has opened yet."""
+    sql = f"SELECT 1 FROM main.sqlite_master WHERE name = '{BACKUP_MARK}'"
+    return bool(rows_with_retry(connection, sql, path))
+
+
+def skip_lost_numbers(connection: Connection) -> None:
+    """Advance the counters of a restored backup past all numbers that versions and cursors may still hold.
+
+    The clock in microseconds is also ahead of the numbers that were issued after an earlier restore.
+    """
+    connection.run(
+        "UPDATE main.state SET last_commit = iif(last_commit < ?1, ?1, last_commit + ?2), "
+        "last_event = iif(last_event < ?1, ?1, last_event + ?2)",
+        (time.time_ns() // 1_000, LEAP),
+    )
+
+
+def draw_schema_version(connection: Connection) -> None:
+    """Give the file a distant schema version, so that ``identity.py`` can tell it from its original."""
+    version = (connection.schema_version() + 2**20 + secrets.randbits(29)) % 2**31
+    connection.run(f"PRAGMA schema_version = {version}")
+
+
+def _adopt_backup(connection: Connection, path: str) -> None:
+    """Turn a restored backup into a store that differs from every other restore of that backup."""
+    rows_with_retry(connection, "BEGIN IMMEDIATE", path)
+    try:
+        if is_backup(connection, path):  # unless another process was faster
+            skip_lost_numbers(connection)
+            connection.run(f"DROP TABLE {BACKUP_MARK}")
+            # In WAL mode the version would reach the file at a later checkpoint, and look like a restore.
+            if connection.rows("PRAGMA journal_mode") != [("wal",)]:
+                draw_schema_version(connection)
+        rows_with_retry(connection, "COMMIT", path)
+    except BaseException:
+        connection.roll_back()
+        raise
 
 
 def check_ownership(connection: Connection, path: str) -> None:

@@ -30,7 +30,13 @@ from flowfabric.stores.sqlite.driver import (
     StandardDriver,
 )
 from flowfabric.stores.sqlite.lock import FileLock
-from flowfabric.stores.sqlite.schema import MIGRATIONS, check_ownership, pending_migrations
+from flowfabric.stores.sqlite.schema import (
+    MIGRATIONS,
+    check_ownership,
+    is_backup,
+    pending_migrations,
+    skip_lost_numbers,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -107,6 +113,8 @@ class BorrowedFile:
             connection.run(f"SAVEPOINT {SAVEPOINT}")
             try:
                 connection.run("UPDATE main.state SET last_commit = last_commit")
+                if is_backup(connection, self._path):
+                    skip_lost_numbers(connection)
             except BaseException:
                 await self.undo()
                 raise
