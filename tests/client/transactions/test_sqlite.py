@@ -1,5 +1,6 @@
 """Transactions on connections of sqlite3 and apsw."""
 
+import shutil
 import sqlite3
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
@@ -169,6 +170,33 @@ class TestConnections:
         copy.rename(path)
         with through_apsw, pytest.raises(errors.UnusableConnection, match="Connect again"):
             app.within(through_apsw).submit("double", 7)
+
+    def test_a_file_that_was_overwritten_is_refused_and_left_unchanged(
+        self, app, through_apsw, path, tmp_path
+    ) -> None:
+        back_up(path, str(tmp_path / "copy.db"), lambda *_: None)
+        with through_apsw:
+            app.within(through_apsw).submit("double", 1)
+        shutil.copyfile(tmp_path / "copy.db", path)
+        with pytest.raises(errors.StoreReplaced, match="overwritten"), through_apsw:
+            app.within(through_apsw).submit("double", 2)
+        through_apsw.close()
+        assert Path(path).read_bytes() == (tmp_path / "copy.db").read_bytes()
+
+    async def test_one_may_use_a_restored_file_before_and_after_a_store_opens_it(
+        self, path, tmp_path
+    ) -> None:
+        restored = str(tmp_path / "copy.db")
+        back_up(path, restored, lambda *_: None)
+        app = FlowFabric(f"sqlite:///{restored}")
+        with closing(apsw.Connection(restored)) as connection:
+            connection.set_busy_timeout(int(PATIENCE_S * 1_000))
+            for number in range(3):
+                with connection:
+                    app.within(connection).submit("double", number)
+                async with app:
+                    assert (await app.engine.store.read_events(0))[0].sequence > 2**32
+        assert executions(restored) == 3
 
     def test_a_file_without_the_stores_tables_is_refused(self, tmp_path) -> None:
         new = str(tmp_path / "new.db")

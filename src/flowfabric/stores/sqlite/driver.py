@@ -98,6 +98,9 @@ class Connection(Protocol):
             on_progress: called periodically with the remaining and the total number of pages.
         """
 
+    def stop_checkpoints(self) -> None:
+        """Keep this connection from copying its log into the database file, as far as the driver allows."""
+
     def close(self, *, checkpoint: bool = True) -> None:
         """Close the connection. ``checkpoint=False`` skips the final checkpoint if the driver allows it."""
 
@@ -158,9 +161,13 @@ class ApswConnection:
         except apsw.Error as error:
             raise _translate_error(error, apsw_code(error), path) from error
 
+    def stop_checkpoints(self) -> None:
+        self._connection.wal_autocheckpoint(0)
+        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+
     def close(self, *, checkpoint: bool = True) -> None:
         if not checkpoint:
-            self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+            self.stop_checkpoints()
         self._connection.close()
 
     def _translate(self, error: apsw.Error) -> Exception:
@@ -227,6 +234,9 @@ class StandardConnection:
                 target.close()
         except _sqlite3().Error as error:
             raise _translate_error(error, standard_code(error), path) from error
+
+    def stop_checkpoints(self) -> None:
+        pass
 
     def close(self, *, checkpoint: bool = True) -> None:
         self._connection.close()

@@ -29,6 +29,7 @@ from flowfabric.stores.sqlite.driver import (
     Outdated,
     StandardDriver,
 )
+from flowfabric.stores.sqlite.identity import FileIdentity
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import (
     MIGRATIONS,
@@ -105,8 +106,9 @@ class BorrowedFile:
     async def begin(self) -> None:
         connection = self._connection
         try:
+            self._require_not_overwritten()
             self._require_file()
-            self._hold_file()
+            hold = self._hold_file()
             check_ownership(connection, self._path)
             self._require_current_schema()
             self._require_transaction()
@@ -115,6 +117,8 @@ class BorrowedFile:
                 connection.run("UPDATE main.state SET last_commit = last_commit")
                 if is_backup(connection, self._path):
                     skip_lost_numbers(connection)
+                elif hold.identity is None:  # a backup's identity changes when a store first opens it
+                    hold.identity = str(FileIdentity(self._path, connection))
             except BaseException:
                 await self.undo()
                 raise
@@ -173,6 +177,19 @@ class BorrowedFile:
                 "the temporary table."
             )
 
+    def _require_not_overwritten(self) -> None:
+        """Reject a connection whose file was overwritten with a backup since its first call."""
+        hold = _holds.get(id(self._app_connection))
+        if hold is None or hold.identity is None or not Path(self._path).exists():
+            return
+        if FileIdentity(self._path, self._connection).has_schema_of(hold.identity):
+            return
+        self._connection.stop_checkpoints()
+        raise errors.StoreReplaced(
+            f"{self._path} was overwritten with a backup after this connection opened it, so its commits "
+            "would damage the file. Roll back, stop all processes that use the file, and restore it again."
+        )
+
     def _require_transaction(self) -> None:
         """Ensure that a transaction is open, since the application could not otherwise undo the writes."""
         if self._app_connection.in_transaction:
@@ -187,10 +204,10 @@ class BorrowedFile:
             "before this call, and COMMIT after it."
         )
 
-    def _hold_file(self) -> None:
+    def _hold_file(self) -> _Hold:
         """Hold the database's lock file until the connection is closed."""
-        if id(self._app_connection) in _holds:
-            return
+        if (hold := _holds.get(id(self._app_connection))) is not None:
+            return hold
         if isinstance(self._app_connection, sqlite3.Connection):
             hold = _Hold(FileLock(self._path, StandardDriver()))
             self._app_connection.create_function(HOLD, 0, hold)
@@ -198,6 +215,7 @@ class BorrowedFile:
             hold = _Hold(FileLock(self._path, ApswDriver()))
             self._app_connection.create_scalar_function(HOLD, hold, 0)
         _holds[id(self._app_connection)] = hold
+        return hold
 
     def _require_current_schema(self) -> None:
         if pending_migrations(self._connection, self._path, MIGRATIONS):
@@ -215,6 +233,8 @@ class _Hold:
     """
 
     def __init__(self, lock: FileLock) -> None:
+        self.identity: str | None = None
+        """The file's identity as text, because a reference to the connection would keep it open."""
         weakref.finalize(self, lock.release)
 
     def __call__(self, *_: object) -> str:
