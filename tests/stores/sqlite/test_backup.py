@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from flowfabric import errors
@@ -115,6 +116,15 @@ class TestBackup:
         with pytest.raises(errors.StoreCorrupt, match="damaged"):
             back_up(path, str(tmp_path / "copy.db"), silent)
         assert names(tmp_path, "copy*") == []
+
+    def test_a_users_table_may_have_a_custom_collation(self, path: str, tmp_path: Path) -> None:
+        migrate(path)
+        connection = apsw.Connection(path)
+        connection.create_collation("by_length", lambda first, second: len(first) - len(second))
+        connection.execute("CREATE TABLE mine (a COLLATE by_length UNIQUE); INSERT INTO mine VALUES ('a')")
+        connection.close()
+        back_up(path, str(tmp_path / "copy.db"), silent)
+        assert names(tmp_path, "copy*") == ["copy.db"]
 
     def test_a_backup_has_the_permissions_of_the_original(self, path: str, tmp_path: Path) -> None:
         migrate(path)

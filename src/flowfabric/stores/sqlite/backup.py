@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import default_driver
+from flowfabric.stores.sqlite.identity import is_intact
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import (
     BACKUP_MARK,
@@ -21,7 +22,6 @@ from flowfabric.stores.sqlite.schema import (
     LEAP,
     check_ownership,
     draw_schema_version,
-    rows_with_retry,
 )
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def _finish(driver: Driver, path: str) -> None:
         if copy.rows("SELECT max(number) FROM migration")[0][0] <= FORMAT_3_MIGRATIONS:
             # An earlier release may restore this backup, and ignores the mark.
             copy.run("UPDATE state SET last_commit = last_commit + ?1, last_event = last_event + ?1", (LEAP,))
-        if rows_with_retry(copy, "PRAGMA integrity_check(1)", path) != [("ok",)]:
+        if not is_intact(copy, path):
             raise errors.StoreCorrupt(
                 "the store's file is damaged, so no backup was made. Stop all processes and restore an "
                 "earlier backup."

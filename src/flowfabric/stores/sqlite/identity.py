@@ -107,7 +107,7 @@ def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
         is_own = identity.has_schema_of(saved)
         if is_own and str(identity).split()[0] != saved.split()[0]:
             _logger.warning("%s has a new inode; checking that its write-ahead log belongs to it.", path)
-            is_own = rows_with_retry(connection, "PRAGMA integrity_check(1)", path) == [("ok",)]
+            is_own = is_intact(connection, path)
     except errors.StoreCorrupt:
         is_own = False
     finally:
@@ -118,6 +118,23 @@ def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
             f"{path} and its log do not fit together: {real}-wal belongs to the previous database file. "
             f"Stop all processes that use the database, and move {real}-wal and {real}-shm away."
         )
+
+
+def is_intact(connection: Connection, path: str) -> bool:
+    """Run SQLite's integrity check, omitting tables that need the application's collations or functions."""
+
+    def check(argument: str) -> bool | None:
+        try:
+            return rows_with_retry(connection, f"PRAGMA integrity_check({argument})", path) == [("ok",)]
+        except errors.StoreError as error:
+            if type(error) is not errors.StoreError:  # damage and failures of the disk have subclasses
+                raise
+            return None
+
+    if (result := check("1")) is not None:
+        return result
+    tables = rows_with_retry(connection, "SELECT quote(name) FROM sqlite_master WHERE type = 'table'", path)
+    return all(check(name) is not False for (name,) in tables)
 
 
 def _are_near(first: int, second: int) -> bool:
