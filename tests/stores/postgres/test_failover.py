@@ -5,8 +5,10 @@ import subprocess
 
 import pytest
 
+from flowfabric import errors
 from flowfabric.stores.base import Change, Conflict
-from tests.postgres import Server, binaries, server
+from flowfabric.stores.postgres import PostgresStore, migrate
+from tests.postgres import Server, binaries, schema_of, server
 from tests.stores.builders import commit, counter, creation, event, increment, version_of
 from tests.stores.postgres.sessions import transaction
 
@@ -97,3 +99,20 @@ async def test_counters_that_are_ahead_of_the_clock_still_leap(tmp_path):
     )
     assert await store.last_event() == 2**52 + 2**32
     await store.close()
+
+
+async def test_a_renamed_schema_is_refused(tmp_path):
+    name = f"r_{schema_of(tmp_path)}"
+    original, renamed = (
+        PostgresStore(server().url(), schema=schema, required_level="D1") for schema in (name, f"old_{name}")
+    )
+    await migrate(original.settings)
+    server().run(f"ALTER SCHEMA {name} RENAME TO old_{name}")
+    await original.open()
+    with pytest.raises(errors.StoreUnusable, match="was renamed"):
+        await renamed.open()
+    with pytest.raises(errors.StoreUnusable, match="was renamed"):
+        async with transaction(renamed, creation(counter())):
+            pass
+    assert await version_of(original, counter().key) == 0
+    await original.close()

@@ -344,6 +344,29 @@ async def is_format_3(connections: Connections) -> bool:
     return applied == FORMAT_3_MIGRATIONS
 
 
+def has_own_functions(schema: str) -> str:
+    """Return an SQL condition that is false if the schema's functions were made for another schema name.
+
+    Function bodies are text, so they keep naming the original schema after it was renamed.
+
+    Args:
+        schema: an SQL expression for the schema's unquoted name.
+    """
+    return (
+        "NOT EXISTS (SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n "
+        f"ON n.oid = p.pronamespace WHERE n.nspname = {schema} AND p.proname = 'next_number' "
+        """AND strpos(p.prosrc, '"' || replace(n.nspname, '"', '""') || '".version_offset') = 0)"""
+    )
+
+
+def renamed_schema(settings: Settings) -> errors.StoreUnusable:
+    """Return the error for a schema that fails ``has_own_functions``."""
+    return errors.StoreUnusable(
+        f"{settings.label} was renamed, and its functions still use the tables under the original name. "
+        "Give the schema its original name again, in another database if that name is taken."
+    )
+
+
 async def migrate_schema(
     connections: Connections, migrations: tuple[Migration, ...] = MIGRATIONS
 ) -> list[Migration]:

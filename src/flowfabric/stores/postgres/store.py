@@ -39,7 +39,13 @@ from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_standby, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import MIGRATIONS, is_format_3, migrate_schema
+from flowfabric.stores.postgres.schema import (
+    has_own_functions,
+    renamed_schema,
+    MIGRATIONS,
+    is_format_3,
+    migrate_schema,
+)
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
 from flowfabric.stores.tables import TABLE_OF, by_table
@@ -154,6 +160,11 @@ class PostgresStore(PackedLog):
         self._is_format_3 = not self._upgrade and await is_format_3(self._connections)
         if not self._is_format_3:
             await migrate_schema(self._connections)
+        ((is_own,),) = await self._connections.fetch(
+            f"SELECT {has_own_functions('$1')}", self.settings.schema
+        )
+        if not is_own:
+            raise renamed_schema(self.settings)
         self._statements = Statements(quoted(self.settings.schema), is_format_3=self._is_format_3)
         await self._require_no_clock_offset()
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.

@@ -40,7 +40,7 @@ from flowfabric.stores.postgres.json_rows import (
 )
 from flowfabric.stores.postgres.notifications import channel_of
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import MIGRATIONS
+from flowfabric.stores.postgres.schema import MIGRATIONS, has_own_functions, renamed_schema
 from flowfabric.stores.tables import TABLES, by_table, table_of
 
 if TYPE_CHECKING:
@@ -180,9 +180,12 @@ class BorrowedDatabase:
             )
 
     async def _applied(self) -> list[tuple[int, str]]:
-        sql = f"SELECT number, checksum FROM {self._statements.schema}.migration"
-        rows = await self._rows(sql, (), ("number", "checksum"), [])
-        return sorted((number, checksum) for number, checksum in rows)
+        """Return the numbers and checksums of the applied migrations. Reject a renamed schema."""
+        sql = f"SELECT number, checksum, {has_own_functions('$1')} FROM {self._statements.schema}.migration"
+        rows = await self._rows(sql, (TEXT,), ("number", "checksum", "is_own"), [self._settings.schema])
+        if not all(is_own for *_, is_own in rows):
+            raise renamed_schema(self._settings)
+        return sorted((number, checksum) for number, checksum, _ in rows)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
