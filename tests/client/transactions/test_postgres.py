@@ -47,6 +47,15 @@ class TestSettings:
         assert runs[1].duplicate
         assert await app.run(runs[0].execution_id).state()
 
+    async def test_a_client_encoding_that_lacks_the_characters_of_a_key(self, tmp_path: Path) -> None:
+        async with place_for("psycopg", tmp_path) as place, place.app() as app:
+            party = await place.party(app)
+            await party.execute("SET client_encoding = LATIN1")
+            runs = [await party.submit("double", 7, idempotency_key="é日本😀") for _ in range(2)]
+            await party.commit()
+            runs.append(await app.submit("double", 7, idempotency_key="é日本😀"))
+            assert [run.duplicate for run in runs] == [False, True, True]
+
     async def test_the_old_form_of_bytes(self, through_asyncpg: Place) -> None:
         async with through_asyncpg.app() as app:
             party = await through_asyncpg.party(app)

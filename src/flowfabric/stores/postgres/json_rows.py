@@ -8,6 +8,7 @@ Bytes are encoded as Base64.
 from __future__ import annotations
 
 import base64
+import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _PLACEHOLDER: Final = re.compile(r"\$(\d+)")
+_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
 TEXTS: Final = "text[]"
 TEXT: Final = "text"
@@ -58,8 +60,9 @@ def _read(index: int, types: Sequence[str]) -> str:
 
 
 def values_as_text(values: object) -> str:
-    """Encode a statement's parameters as one JSON string."""
-    return _encode(values).decode()
+    """Encode a statement's parameters as one JSON string, in ASCII, which every client encoding can send."""
+    text = _encode(values).decode()
+    return text if text.isascii() else _NOT_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
 def rows_of_text(text: str, data_column: int | None = None) -> list[list[Any]]:
