@@ -99,6 +99,21 @@ class TestPlaces:
             await open_store(shards=5)
 
     @pytest.mark.server
+    @pytest.mark.parametrize("lost", [0, 2])
+    async def test_a_store_that_lacks_a_shard_is_refused_until_the_loss_is_accepted(
+        self, open_store: OpenStore, lost: int
+    ) -> None:
+        store = await open_store(server(), shards=SHARDS)
+        record = counter(1, tag=tagged(1))
+        await store.commit(creation(record))
+        assert server().ask("DEL", store._shards.all[lost].state) == b":1"
+        for _ in range(2):
+            with pytest.raises(errors.StoreCorrupt, match=f"lacks shard {lost}") as refusal:
+                await open_store(server(), shards=SHARDS)
+        server().ask(*refusal.value.message.split("`")[1].split())
+        assert await record_of(await open_store(server(), shards=SHARDS), record.key) == record
+
+    @pytest.mark.server
     async def test_a_server_that_is_no_cluster_may_have_several_too(self, open_store: OpenStore) -> None:
         store = await open_store(server(), shards=SHARDS)
         await store.commit(creation(counter(1, tag=tagged(1))))
@@ -372,16 +387,11 @@ class TestChange:
     def name_of(one: Server) -> str:
         return one.ask_all("CLUSTER", "MYID").splitlines()[1].decode()
 
-    def give(self, slot: int, owner: Server, other: Server) -> None:
-        """Make another server the owner of a slot that has no keys."""
-        for told in (other, owner):
-            assert told.ask("CLUSTER", "SETSLOT", str(slot), "NODE", self.name_of(other)) == b"+OK"
-
     @pytest.mark.server
     async def test_a_slot_that_has_moved_is_followed(self, pair: Cluster, open_store: OpenStore) -> None:
         store = await open_store(pair, shards=SHARDS)
         keys, owner, other = self.owners(pair, store, 1)
-        self.give(keys.slot, owner, other)
+        pair.move(keys.slot, owner, other)
         record = counter(1, tag=tagged(1))
         await store.commit(creation(record))
         assert store._client.redirects > 0
@@ -403,7 +413,7 @@ class TestChange:
         async with asyncio.timeout(60):
             while not store._client.redirects:  # neither has all of its keys
                 await asyncio.sleep(0.001)
-        self.give(keys.slot, owner, other)
+        pair.move(keys.slot, owner, other)
         await committing
         assert await record_of(store, record.key) == record
 

@@ -23,12 +23,15 @@ from flowfabric.stores.valkey.upgrade import (
     FORMAT_2_STATE,
     FORMAT_3_LAYOUT,
     LAYOUT,
+    mark_shards,
     move_state,
     upgrade,
 )
 from flowfabric.util.addresses import is_loopback
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from flowfabric.stores.valkey.settings import Settings
 
 DEFAULT_LEVEL: Final = "D1"
@@ -179,10 +182,15 @@ class StoredLayout(NamedTuple):
     clock_offset_ms: int
 
 
-async def prepare(client: Client, *, allow_clock_offset: bool, may_upgrade: bool = True) -> Shards:
+async def prepare(
+    client: Client, *, allow_clock_offset: bool, may_upgrade: bool = True, is_durable: bool = True
+) -> Shards:
     """Load the Lua library, create or upgrade the store if needed, and return its shards.
 
+    Servers that are not durable are expected to restart empty, so a missing shard is accepted on them.
+
     Raises:
+        StoreCorrupt: some of the store's shards are missing.
         StoreUnusable: the store was created by a newer FlowFabric version, has a different number of shards
             than requested, has a clock that was shifted by a test, or cannot be read without an upgrade.
         StoreError: a server rejected a command.
@@ -193,9 +201,17 @@ async def prepare(client: Client, *, allow_clock_offset: bool, may_upgrade: bool
     if stored is None:
         # Write only if the store is new. A server that is out of memory rejects writes, but an existing store
         # must still open on it so that running work can finish.
-        home = Keys(settings.prefix, 0)
-        await move_state(client, home)
         shard_count = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
+        home, *others = Shards(settings.prefix, shard_count).all
+        # Read the layout again, because another process may have created and used the store meanwhile.
+        if (
+            is_durable
+            and any(await _read_field(client, others, "commits"))
+            and not await _read_layout(client)
+        ):
+            raise _missing_shard(settings, home, f"layout {LAYOUT} shards {shard_count}")
+        await move_state(client, home)
+        await mark_shards(client, others)
         commands = [("HSETNX", home.state, "shards", shard_count), ("HSETNX", home.state, "layout", LAYOUT)]
         await client.write(home.slot, *commands)
         stored = await _read_layout(client)
@@ -207,6 +223,10 @@ async def prepare(client: Client, *, allow_clock_offset: bool, may_upgrade: bool
         )
     shards = Shards(settings.prefix, stored.shards)
     if stored.layout == LAYOUT:
+        marked = shards.all[1:] if is_durable else []
+        for shard, layout in zip(marked, await _read_field(client, marked, "layout"), strict=True):
+            if layout is None:
+                raise _missing_shard(settings, shard, f"layout {LAYOUT}")
         return shards
     if may_upgrade:
         await upgrade(client, shards, stored.layout)
@@ -214,6 +234,20 @@ async def prepare(client: Client, *, allow_clock_offset: bool, may_upgrade: bool
     if (stored.state, stored.layout) != (FORMAT_3_STATE, FORMAT_3_LAYOUT):
         raise needs_upgrade(settings.label)
     return Shards(settings.prefix, stored.shards, is_format_3=True)
+
+
+async def _read_field(client: Client, shards: Sequence[Keys], field: str) -> list[bytes | None]:
+    """Read one field of each shard's state."""
+    replies = await client.read_each([(shard.slot, ("HMGET", shard.state, field)) for shard in shards])
+    return [value for [value] in replies]
+
+
+def _missing_shard(settings: Settings, shard: Keys, fields: str) -> errors.StoreCorrupt:
+    return errors.StoreCorrupt(
+        f"{settings.label} lacks shard {shard.shard}: the server that owns slot {shard.slot} does not have "
+        "its data. Restore a backup with each slot on the server that owned it then. To continue without "
+        f"the shard's runs, send `HSET {shard.state} {fields}`."
+    )
 
 
 async def _read_layout(client: Client) -> StoredLayout | None:

@@ -117,7 +117,10 @@ class ValkeyStore(PackedLog):
         durability = await attest(self._client, self.settings.durability or DEFAULT_LEVEL)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
         self._shards = await prepare(
-            self._client, allow_clock_offset=self._allow_clock_offset, may_upgrade=self._upgrade
+            self._client,
+            allow_clock_offset=self._allow_clock_offset,
+            may_upgrade=self._upgrade,
+            is_durable=durability.level != "D0",
         )
         self._server_time.forget()
         changes = ChangeListener(self._client, self._shards.home, self._commits)

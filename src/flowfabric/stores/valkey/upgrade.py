@@ -18,6 +18,8 @@ from flowfabric.stores.valkey.keys import FORMAT_3_STATE, row_member, scope_rang
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from flowfabric.stores.valkey.client import Client
     from flowfabric.stores.valkey.keys import Keys, Shards
 
@@ -61,7 +63,13 @@ async def upgrade(client: Client, shards: Shards, layout: int) -> None:
         for shard in shards.all:
             await _move_rows(client, shard)
         await _move_events(client, shards.home)
-    await client.invoke(shards.home.slot, "set_layout", [shards.home.state], [LAYOUT])
+    await mark_shards(client, [*shards.all[1:], shards.home])
+
+
+async def mark_shards(client: Client, shards: Iterable[Keys]) -> None:
+    """Write the current layout number to these shards, in order. A shard without it has been lost."""
+    for shard in shards:
+        await client.invoke(shard.slot, "set_layout", [shard.state], [LAYOUT])
 
 
 async def _move_events(client: Client, home: Keys) -> None:
