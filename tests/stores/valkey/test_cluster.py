@@ -133,6 +133,22 @@ class TestPlaces:
         with pytest.raises(errors.StoreUnusable, match=r"is part of a cluster. Use .* valkey\+cluster://"):
             await part.open()
 
+    @pytest.mark.server
+    async def test_a_store_that_restarts_empty_reuses_no_event_number(self, open_store: OpenStore) -> None:
+        volatile = Server(appendonly="no")
+        try:
+            cursor = 0
+            for number in range(2):
+                store = await open_store(volatile, durability="D0")
+                await store.commit(commit(events=[event(number)]))
+                [found] = await store.read_events(cursor)
+                cursor = found.sequence
+                await store.close()
+                volatile.stop()
+                volatile.start()
+        finally:
+            volatile.remove()
+
 
 class TestCommits:
     @pytest.mark.server

@@ -212,6 +212,9 @@ async def prepare(
             raise _missing_shard(settings, home, f"layout {LAYOUT} shards {shard_count}")
         await move_state(client, home)
         await mark_shards(client, others)
+        if not is_durable:
+            # The store may have existed before a restart. An unknown history makes its counters skip ahead.
+            await client.write(home.slot, ("HSET", home.state, "history", "unknown"))
         commands = [("HSETNX", home.state, "shards", shard_count), ("HSETNX", home.state, "layout", LAYOUT)]
         await client.write(home.slot, *commands)
         stored = await _read_layout(client)
