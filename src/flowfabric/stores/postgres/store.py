@@ -40,11 +40,11 @@ from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_standby, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import (
-    has_own_functions,
-    renamed_schema,
     MIGRATIONS,
+    has_own_functions,
     is_format_3,
     migrate_schema,
+    renamed_schema,
 )
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
