@@ -116,3 +116,28 @@ async def test_a_renamed_schema_is_refused(tmp_path):
             pass
     assert await version_of(original, counter().key) == 0
     await original.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["template", "crash recovery"])
+async def test_numbers_leap_although_the_server_process_and_the_table_are_the_same(tmp_path, loss):
+    name = f"db_{schema_of(tmp_path)}"
+    server().run(f"CREATE DATABASE {name} TEMPLATE template0")
+    store = PostgresStore(server().url(name), required_level="D1")
+    await store.open()
+    await store.commit(commit(events=[event(1)]))
+    assert await store.last_event() == 1
+    if loss == "template":
+        await store.close()
+        server().run(f"CREATE DATABASE {name}_copy TEMPLATE {name}")
+        server().run(f"DROP DATABASE {name} WITH (FORCE)")
+        server().run(f"ALTER DATABASE {name}_copy RENAME TO {name}")
+        await store.open()
+    else:
+        await store._connections.fetch("TRUNCATE flowfabric.reservation")  # as recovery does
+    versions = await asyncio.gather(*(store.commit(commit(events=[event(number)])) for number in (2, 3)))
+    assert min(versions) > 2**32
+    _, second, third = await store.read_events(0)
+    assert third.sequence - 1 == second.sequence > 2**32
+    await store.close()
+    server().run(f"DROP DATABASE {name} WITH (FORCE)")

@@ -213,7 +213,8 @@ DECLARE
     is_numbered boolean;
     own {schema}.pending_commit;
 BEGIN
-    SELECT clock_delta_ms, version_base, (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid)
+    SELECT clock_delta_ms, version_base,
+        (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid) AND {schema}.has_database_mark()
     INTO STRICT offset_ms, base, is_current FROM {schema}.state WHERE id = 1;
     IF NOT is_current THEN
         PERFORM {schema}.skip_lost_numbers();

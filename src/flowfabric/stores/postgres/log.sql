@@ -6,9 +6,36 @@ CREATE OR REPLACE FUNCTION {schema}.next_number() RETURNS bigint
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER
 AS $body$ BEGIN RETURN pg_catalog.nextval($name${schema}.version_offset$name$::pg_catalog.regclass); END $body$;
 
+-- False in a copy of the database, and after a crash recovery, which may lose commits although the server process
+-- stays the same. The mark is a row of `reservation` under no queue, because recovery empties unlogged tables.
+CREATE OR REPLACE FUNCTION {schema}.has_database_mark() RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+AS $body$
+BEGIN
+    IF pg_is_in_recovery() THEN
+        RETURN false;  -- a standby cannot read unlogged tables
+    END IF;
+    RETURN EXISTS (
+        SELECT FROM {schema}.reservation WHERE scope = ''
+            AND taker = (SELECT oid::text FROM pg_catalog.pg_database WHERE datname = current_database())
+    );
+END
+$body$;
+
+CREATE OR REPLACE FUNCTION {schema}.mark_database() RETURNS void
+LANGUAGE sql VOLATILE
+AS $body$
+    DELETE FROM {schema}.reservation WHERE scope = '';
+    INSERT INTO {schema}.reservation
+    SELECT '', oid::text, 'infinity', '{}' FROM pg_catalog.pg_database WHERE datname = current_database();
+$body$;
+SELECT {schema}.mark_database();
+
 -- A promoted standby or a restored backup may lack commits whose numbers are known elsewhere, as cached versions
 -- and as cursors. So `state` records which server process and which copy of the table the counters belong to, and
--- they leap when either is another one. Timelines would not do: two standbys can choose the same one.
+-- they leap when either is another one, or the database's mark is missing. Timelines would not do: two standbys
+-- can choose the same one.
 --
 -- They leap to the clock in microseconds, which is ahead of every number that was given out, also of an earlier
 -- leap that was lost. Only if the clock is behind the counters do they leap by a fixed distance.
@@ -24,11 +51,16 @@ DECLARE
     latest {schema}.tick;
     target bigint;
 BEGIN
-    SELECT version_base INTO base FROM {schema}.state
-    WHERE id = 1 AND (server_started_at, table_oid) <> (pg_postmaster_start_time(), tableoid) FOR UPDATE;
-    IF NOT FOUND THEN
-        RETURN;
-    END IF;
+    -- The second pass has the lock, and sees the leap of any process that had it first.
+    FOR pass IN 1 .. 2 LOOP
+        PERFORM FROM {schema}.state WHERE id = 1
+            AND (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid) AND {schema}.has_database_mark();
+        IF FOUND THEN
+            RETURN;
+        END IF;
+        SELECT version_base INTO STRICT base FROM {schema}.state WHERE id = 1 FOR UPDATE;
+    END LOOP;
+    PERFORM {schema}.mark_database();
     drawn := {schema}.next_number();
     SELECT * INTO STRICT latest FROM {schema}.tick ORDER BY number DESC LIMIT 1 FOR UPDATE;
     target := floor(extract(epoch FROM clock_timestamp()) * 1000000);

@@ -90,6 +90,7 @@ class Statements:
         now = f"FROM {tick} AS tick, {schema}.state"
         later_marks = f"SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms"
         offset = "clock_skew_ms" if is_format_3 else "clock_delta_ms"
+        is_current = _IS_CURRENT if is_format_3 else f"({_IS_CURRENT} AND {schema}.has_database_mark())"
         times = f"greatest(mark_ms, ({later_marks})), {offset}, {_CLOCK_MS}"
         pending = f"FROM {schema}.pending_commits(next_xid, open_xids)"
         has_pending_events = f"EXISTS (SELECT {pending} WHERE has_events OFFSET 0)"
@@ -97,9 +98,9 @@ class Statements:
         # The results of `read_state`, `last_event`, `count_commits`, `load` and `load_data` end with a
         # boolean (the last column of the last row). It is false if the counters must be advanced after a
         # failover, restart or restore.
-        self.read_state: Final = f"SELECT {times}, {_IS_CURRENT} {now}"
-        self.last_event: Final = f"SELECT last_event, {has_pending_events}, {_IS_CURRENT} {now}"
-        self.count_commits: Final = f"SELECT number, (SELECT count(*) {pending}), {_IS_CURRENT} {now}"
+        self.read_state: Final = f"SELECT {times}, {is_current} {now}"
+        self.last_event: Final = f"SELECT last_event, {has_pending_events}, {is_current} {now}"
+        self.count_commits: Final = f"SELECT number, (SELECT count(*) {pending}), {is_current} {now}"
         self.number_pending: Final = f"SELECT {schema}.number_pending($1)"
         self.require_current: Final = (
             f"SELECT true FROM {schema}.require_current($1::text::jsonb, $2::integer)"
@@ -115,7 +116,7 @@ class Statements:
         self.write_commit: Final = f"SELECT * FROM {schema}.commit_records($1::text::jsonb, $2)"
         # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
         # clock is read after the records.
-        clock = f"SELECT NULL, NULL, NULL, {times}, {_IS_CURRENT} {now}"
+        clock = f"SELECT NULL, NULL, NULL, {times}, {is_current} {now}"
         parts = [
             f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint, NULL::boolean "
             f"FROM {schema}.{table} WHERE key = ANY(${number})"
@@ -125,7 +126,7 @@ class Statements:
         # The keys are the lines of one text, because the driver checks each element of an array in Python.
         where = "key = ANY(string_to_array($1, chr(10))) AND position($2 IN data) > 0"
         self.load_data: Final = {
-            table: f"SELECT ARRAY(SELECT data FROM {schema}.{table} WHERE {where}), {_IS_CURRENT} "
+            table: f"SELECT ARRAY(SELECT data FROM {schema}.{table} WHERE {where}), {is_current} "
             f"FROM {schema}.state"
             for table in TABLES
         }

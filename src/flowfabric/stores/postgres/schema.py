@@ -13,6 +13,7 @@ Tables and functions:
 - ``index_row`` holds index rows. Its four columns are its primary key.
 - ``log`` and ``log_topic`` are the event log (see ``stores/log.py``).
 - ``reservation`` holds the queue rows that processes are about to claim. The function ``take`` skips them.
+  One more row marks the database that the counters belong to; see ``log.sql``.
 - ``frame`` holds stream frames, numbered per stream so that trimming needs no count.
 - ``state`` has a single row, which commits only read. It holds the log's trim position, the server that the
   counters belong to, the skipped event numbers, and the base to which the sequence ``version_offset`` is
