@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 
+import asyncpg
 import pytest
 
 from flowfabric import errors
@@ -141,3 +142,22 @@ async def test_numbers_leap_although_the_server_process_and_the_table_are_the_sa
     assert third.sequence - 1 == second.sequence > 2**32
     await store.close()
     server().run(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.mark.slow
+async def test_a_transaction_on_another_server_with_the_same_names_is_refused(tmp_path):
+    other = Server()
+    store, namesake = server().store(tmp_path), other.store(tmp_path)
+    try:
+        await store.open()
+        await namesake.open()
+        connection = await asyncpg.connect(other.url())
+        async with connection.transaction():
+            with pytest.raises(errors.UnusableConnection, match="another store"):
+                await store.borrow(connection).begin()
+            await namesake.borrow(connection).begin()
+        await connection.close()
+    finally:
+        await store.close()
+        await namesake.close()
+        other.remove()

@@ -345,6 +345,17 @@ async def is_format_3(connections: Connections) -> bool:
     return applied == FORMAT_3_MIGRATIONS
 
 
+def created_at(schema: str) -> str:
+    """Return an SQL expression for the time at which a store was created, which tells it from other stores.
+
+    Unlike the identity of its server, the time survives failovers and upgrades.
+
+    Args:
+        schema: the quoted name of the schema.
+    """
+    return f"(SELECT extract(epoch FROM applied_at)::text FROM {schema}.migration WHERE number = 1)"
+
+
 def has_own_functions(schema: str) -> str:
     """Return an SQL condition that is false if the schema's functions were made for another schema name.
 

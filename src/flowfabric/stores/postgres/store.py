@@ -41,6 +41,7 @@ from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_stand
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import (
     MIGRATIONS,
+    created_at,
     has_own_functions,
     is_format_3,
     migrate_schema,
@@ -136,6 +137,7 @@ class PostgresStore(PackedLog):
         self._pending = PendingCommits(self._connections, self._statements)
         self._suspects = Suspects()
         self._opening = False
+        self._created_at: str | None = None
 
     # Opening and closing
 
@@ -160,8 +162,9 @@ class PostgresStore(PackedLog):
         self._is_format_3 = not self._upgrade and await is_format_3(self._connections)
         if not self._is_format_3:
             await migrate_schema(self._connections)
-        ((is_own,),) = await self._connections.fetch(
-            f"SELECT {has_own_functions('$1')}", self.settings.schema
+        schema = self.settings.schema
+        ((is_own, self._created_at),) = await self._connections.fetch(
+            f"SELECT {has_own_functions('$1')}, {created_at(quoted(schema))}", schema
         )
         if not is_own:
             raise renamed_schema(self.settings)
@@ -436,7 +439,8 @@ class PostgresStore(PackedLog):
         client = client_of(connection)
         if client is None:
             return None
-        return BorrowedDatabase(client, id(connection), self._connections.settings, self.clock)
+        created = None if self._changes is None else self._created_at
+        return BorrowedDatabase(client, id(connection), self._connections.settings, self.clock, created)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""

@@ -40,7 +40,7 @@ from flowfabric.stores.postgres.json_rows import (
 )
 from flowfabric.stores.postgres.notifications import channel_of
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import MIGRATIONS, has_own_functions, renamed_schema
+from flowfabric.stores.postgres.schema import MIGRATIONS, created_at, has_own_functions, renamed_schema
 from flowfabric.stores.tables import TABLES, by_table, table_of
 
 if TYPE_CHECKING:
@@ -75,9 +75,13 @@ class BorrowedDatabase:
         connection_id: the ``id()`` of that connection.
         settings: the store's connection settings.
         clock: the store's clock.
+        created: the store's ``schema.created_at``, or None if the store is not open.
     """
 
-    def __init__(self, client: Client, connection_id: int, settings: Settings, clock: StoreClock) -> None:
+    def __init__(
+        self, client: Client, connection_id: int, settings: Settings, clock: StoreClock, created: str | None
+    ) -> None:
+        self._created = created
         self.connection_id = connection_id
         self.is_awaited = client.is_awaited
         self._client = client
@@ -180,12 +184,21 @@ class BorrowedDatabase:
             )
 
     async def _applied(self) -> list[tuple[int, str]]:
-        """Return the numbers and checksums of the applied migrations. Reject a renamed schema."""
-        sql = f"SELECT number, checksum, {has_own_functions('$1')} FROM {self._statements.schema}.migration"
-        rows = await self._rows(sql, (TEXT,), ("number", "checksum", "is_own"), [self._settings.schema])
-        if not all(is_own for *_, is_own in rows):
-            raise renamed_schema(self._settings)
-        return sorted((number, checksum) for number, checksum, _ in rows)
+        """Return the applied migrations' numbers and checksums. Reject a renamed schema or another store."""
+        schema = self._statements.schema
+        facts = f"{has_own_functions('$1')}, {created_at(schema)}"
+        sql = f"SELECT number, checksum, {facts} FROM {schema}.migration"
+        columns = ("number", "checksum", "is_own", "created")
+        rows = await self._rows(sql, (TEXT,), columns, [self._settings.schema])
+        for _, _, is_own, created in rows[:1]:
+            if not is_own:
+                raise renamed_schema(self._settings)
+            if self._created not in (None, created):
+                raise errors.UnusableConnection(
+                    f"the connection leads to another store than {self._settings.label}, although the names "
+                    "are the same. Connect to the store's server and database."
+                )
+        return sorted((number, checksum) for number, checksum, *_ in rows)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
