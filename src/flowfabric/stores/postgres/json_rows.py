@@ -2,7 +2,7 @@
 
 The application's connection may have custom codecs, loaders and row factories for any type, so only text is
 sent through it. A statement takes all its parameters as one JSON array, and returns its rows as another.
-Bytes are encoded as Base64.
+Bytes are encoded as Base64, and so is the array of rows, since the client encoding may lack its characters.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _decode: Final = msgspec.json.Decoder(list[list[Any]]).decode
 
 
 def as_json_statement(sql: str, types: Sequence[str], columns: Sequence[str]) -> str:
-    """Wrap a statement to take all parameters in one ``%s`` placeholder and return all rows as JSON text.
+    """Wrap a statement to take all parameters in one ``%s`` placeholder and return all rows as one text.
 
     Args:
         sql: a statement with the placeholders ``$1``, ``$2`` and so on.
@@ -51,7 +51,8 @@ def as_json_statement(sql: str, types: Sequence[str], columns: Sequence[str]) ->
     row = ", ".join(_WRITERS.get(column, column) for column in columns)
     return (
         f"WITH given AS MATERIALIZED (SELECT %s::text::jsonb AS a), found ({names}) AS ({with_values}) "
-        f"SELECT coalesce(jsonb_agg(jsonb_build_array({row})), '[]')::text FROM found"
+        f"SELECT encode(convert_to(coalesce(jsonb_agg(jsonb_build_array({row})), '[]')::text, 'UTF8'), "
+        "'base64') FROM found"
     )
 
 
@@ -66,8 +67,8 @@ def values_as_text(values: object) -> str:
 
 
 def rows_of_text(text: str, data_column: int | None = None) -> list[list[Any]]:
-    """Decode rows from JSON text, and the column at index ``data_column`` from Base64."""
-    rows = _decode(text)
+    """Decode the result of ``as_json_statement``, and the column at index ``data_column`` from Base64."""
+    rows = _decode(base64.b64decode(text))
     if data_column is not None:
         for row in rows:
             row[data_column] = None if row[data_column] is None else base64.b64decode(row[data_column])

@@ -20,6 +20,7 @@ commits nothing, is never based on an outdated record.
 
 from __future__ import annotations
 
+import json
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -168,7 +169,7 @@ class BorrowedDatabase:
             "current_setting('transaction_isolation') IN ('repeatable read', 'serializable')))::text",
             f"{self._statements.schema}.migration",
         )
-        [[database, own_ms, self._idle_timeout_ms, has_tables, self._has_snapshot]] = rows_of_text(text)
+        [[database, own_ms, self._idle_timeout_ms, has_tables, self._has_snapshot]] = json.loads(text)
         # Wait for a lock no longer than the transaction or the store itself would.
         self._lock_timeout_ms = min(own_ms or self._settings.lock_timeout_ms, self._settings.lock_timeout_ms)
         expected = _database_of(self._settings)
