@@ -112,6 +112,7 @@ def test_no_fault_is_swallowed_on_the_way_to_a_client() -> None:
 
 
 OUR_NAMES = {
+    "BACKUP_MARK",
     "ELIGIBLE",
     "_OF_OTHERS",
     "_ALL_KEYS",
@@ -124,10 +125,14 @@ OUR_NAMES = {
     "column",
     "columns",
     "connection.get_server_pid()",
+    "created_at(quoted(schema))",
     "end",
+    "facts",
     "first",
+    "has_own_functions('$1')",
     "has_pending_events",
     "index",
+    "is_current",
     "name",
     "names",
     "now",
