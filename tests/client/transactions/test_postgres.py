@@ -47,6 +47,15 @@ class TestSettings:
         assert runs[1].duplicate
         assert await app.run(runs[0].execution_id).state()
 
+    async def test_a_client_encoding_that_lacks_the_characters_of_a_key(self, tmp_path: Path) -> None:
+        async with place_for("psycopg", tmp_path) as place, place.app() as app:
+            party = await place.party(app)
+            await party.execute("SET client_encoding = LATIN1")
+            runs = [await party.submit("double", 7, idempotency_key="é日本😀") for _ in range(2)]
+            await party.commit()
+            runs.append(await app.submit("double", 7, idempotency_key="é日本😀"))
+            assert [run.duplicate for run in runs] == [False, True, True]
+
     async def test_the_old_form_of_bytes(self, through_asyncpg: Place) -> None:
         async with through_asyncpg.app() as app:
             party = await through_asyncpg.party(app)
@@ -109,6 +118,25 @@ class ShoutingInBinary(TextBinaryLoader):
 
 
 class TestTransactions:
+    async def test_a_refused_call_does_not_undo_concurrent_calls(self, place: Place, app: FlowFabric) -> None:
+        await app.submit("double", 1, idempotency_key="taken")
+        party = await place.party(app)
+        await party.begin()
+
+        def submit(number: int, key: str | None) -> Any:
+            if place.driver != "psycopg":
+                return party.submit("double", number, idempotency_key=key)
+            return asyncio.to_thread(
+                app.within(party.connection).submit, "double", number, idempotency_key=key
+            )
+
+        first, refused, last = await asyncio.gather(
+            submit(2, None), submit(3, "taken"), submit(4, "free"), return_exceptions=True
+        )
+        await party.commit()
+        assert isinstance(refused, errors.IdempotencyConflict)
+        assert [await first.state(), await last.state()] == ["waiting", "waiting"]
+
     async def test_autocommit_is_refused(self, place: Place, app: FlowFabric) -> None:
         party = await place.party(app)
         if place.driver == "psycopg":

@@ -3,10 +3,13 @@
 import asyncio
 import subprocess
 
+import asyncpg
 import pytest
 
+from flowfabric import errors
 from flowfabric.stores.base import Change, Conflict
-from tests.postgres import Server, binaries, server
+from flowfabric.stores.postgres import PostgresStore, migrate
+from tests.postgres import Server, binaries, schema_of, server
 from tests.stores.builders import commit, counter, creation, event, increment, version_of
 from tests.stores.postgres.sessions import transaction
 
@@ -97,3 +100,64 @@ async def test_counters_that_are_ahead_of_the_clock_still_leap(tmp_path):
     )
     assert await store.last_event() == 2**52 + 2**32
     await store.close()
+
+
+async def test_a_renamed_schema_is_refused(tmp_path):
+    name = f"r_{schema_of(tmp_path)}"
+    original, renamed = (
+        PostgresStore(server().url(), schema=schema, required_level="D1") for schema in (name, f"old_{name}")
+    )
+    await migrate(original.settings)
+    server().run(f"ALTER SCHEMA {name} RENAME TO old_{name}")
+    await original.open()
+    with pytest.raises(errors.StoreUnusable, match="was renamed"):
+        await renamed.open()
+    with pytest.raises(errors.StoreUnusable, match="was renamed"):
+        async with transaction(renamed, creation(counter())):
+            pass
+    assert await version_of(original, counter().key) == 0
+    await original.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["template", "crash recovery"])
+async def test_numbers_leap_although_the_server_process_and_the_table_are_the_same(tmp_path, loss):
+    name = f"db_{schema_of(tmp_path)}"
+    server().run(f"CREATE DATABASE {name} TEMPLATE template0")
+    store = PostgresStore(server().url(name), required_level="D1")
+    await store.open()
+    await store.commit(commit(events=[event(1)]))
+    assert await store.last_event() == 1
+    if loss == "template":
+        await store.close()
+        server().run(f"CREATE DATABASE {name}_copy TEMPLATE {name}")
+        server().run(f"DROP DATABASE {name} WITH (FORCE)")
+        server().run(f"ALTER DATABASE {name}_copy RENAME TO {name}")
+        await store.open()
+    else:
+        await store._connections.fetch("TRUNCATE flowfabric.reservation")  # as recovery does
+    versions = await asyncio.gather(*(store.commit(commit(events=[event(number)])) for number in (2, 3)))
+    assert min(versions) > 2**32
+    _, second, third = await store.read_events(0)
+    assert third.sequence - 1 == second.sequence > 2**32
+    await store.close()
+    server().run(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.mark.slow
+async def test_a_transaction_on_another_server_with_the_same_names_is_refused(tmp_path):
+    other = Server()
+    store, namesake = server().store(tmp_path), other.store(tmp_path)
+    try:
+        await store.open()
+        await namesake.open()
+        connection = await asyncpg.connect(other.url())
+        async with connection.transaction():
+            with pytest.raises(errors.UnusableConnection, match="another store"):
+                await store.borrow(connection).begin()
+            await namesake.borrow(connection).begin()
+        await connection.close()
+    finally:
+        await store.close()
+        await namesake.close()
+        other.remove()

@@ -5,12 +5,13 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from flowfabric import errors
 from flowfabric.stores.sqlite import SqliteStore, back_up, migrate
-from flowfabric.stores.sqlite.backup import LEAP
 from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver
+from flowfabric.stores.sqlite.schema import LEAP
 from tests.stores.builders import commit, counter, creation, event, payload, record_of, version_of
 
 
@@ -116,6 +117,15 @@ class TestBackup:
             back_up(path, str(tmp_path / "copy.db"), silent)
         assert names(tmp_path, "copy*") == []
 
+    def test_a_users_table_may_have_a_custom_collation(self, path: str, tmp_path: Path) -> None:
+        migrate(path)
+        connection = apsw.Connection(path)
+        connection.create_collation("by_length", lambda first, second: len(first) - len(second))
+        connection.execute("CREATE TABLE mine (a COLLATE by_length UNIQUE); INSERT INTO mine VALUES ('a')")
+        connection.close()
+        back_up(path, str(tmp_path / "copy.db"), silent)
+        assert names(tmp_path, "copy*") == ["copy.db"]
+
     def test_a_backup_has_the_permissions_of_the_original(self, path: str, tmp_path: Path) -> None:
         migrate(path)
         Path(path).chmod(0o600)
@@ -136,6 +146,26 @@ class TestBackup:
         await store.commit(commit(changes=creation(counter()).changes, events=[event(3)]))
         assert await version_of(store, counter().key) > lost + LEAP - 10
         assert [found.event for found in await store.read_events(cursor)] == [event(3)]
+
+    async def test_a_second_restore_reuses_no_number_and_no_log_of_the_first(
+        self, open_store: Any, path: str, tmp_path: Path, driver: Driver
+    ) -> None:
+        store = await open_store(driver=driver)
+        for copy in (tmp_path / "sunday.db", tmp_path / "monday.db"):
+            back_up(path, str(copy), silent, driver)
+            for number in range(2):
+                cursor = await store.last_event()
+                await store.close()
+                shutil.copyfile(copy, path)
+                await store.open()
+                await store.commit(commit(events=[event(number)]))
+                assert [found.event for found in await store.read_events(cursor)] == [event(number)]
+        shutil.copyfile(f"{path}-wal", tmp_path / "log")
+        await store.close()
+        shutil.copyfile(copy, path)
+        move(tmp_path / "log", f"{path}-wal")
+        with pytest.raises(errors.StoreCorrupt, match="do not fit together"):
+            await SqliteStore(path).open()
 
 
 class TestAnotherFileOfThatName:
@@ -225,6 +255,24 @@ class TestAnotherFileOfThatName:
         remove(f"{path}-wal", f"{path}-shm")
         await store.open()
         assert len(await store.list_keys("stream/")) == 50
+
+    async def test_an_old_log_is_refused_through_a_symbolic_link(
+        self, open_store: Any, path: str, tmp_path: Path
+    ) -> None:
+        store = await open_store()
+        back_up(path, str(tmp_path / "copy.db"), silent)
+        await store.commit(creation(counter()))
+        shutil.copyfile(f"{path}-wal", tmp_path / "log")
+        await store.close()
+        shutil.copyfile(tmp_path / "copy.db", path)
+        move(tmp_path / "log", f"{path}-wal")
+        link = tmp_path / "link.db"
+        link.symlink_to(path)
+        with pytest.raises(errors.StoreCorrupt, match=r"move \S*work.db-wal"):
+            await SqliteStore(str(link)).open()
+        with pytest.raises(errors.StoreCorrupt, match=r"move \S*work.db-wal"):
+            migrate(str(link))
+        assert content_of(path) == content_of(tmp_path / "copy.db")
 
     async def test_a_folder_that_was_copied_as_a_whole_has_its_log(
         self, open_store: Any, path: str, tmp_path: Path

@@ -2,12 +2,13 @@
 
 The application's connection may have custom codecs, loaders and row factories for any type, so only text is
 sent through it. A statement takes all its parameters as one JSON array, and returns its rows as another.
-Bytes are encoded as Base64.
+Bytes are encoded as Base64, and so is the array of rows, since the client encoding may lack its characters.
 """
 
 from __future__ import annotations
 
 import base64
+import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _PLACEHOLDER: Final = re.compile(r"\$(\d+)")
+_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
 TEXTS: Final = "text[]"
 TEXT: Final = "text"
@@ -37,7 +39,7 @@ _decode: Final = msgspec.json.Decoder(list[list[Any]]).decode
 
 
 def as_json_statement(sql: str, types: Sequence[str], columns: Sequence[str]) -> str:
-    """Wrap a statement to take all parameters in one ``%s`` placeholder and return all rows as JSON text.
+    """Wrap a statement to take all parameters in one ``%s`` placeholder and return all rows as one text.
 
     Args:
         sql: a statement with the placeholders ``$1``, ``$2`` and so on.
@@ -49,7 +51,8 @@ def as_json_statement(sql: str, types: Sequence[str], columns: Sequence[str]) ->
     row = ", ".join(_WRITERS.get(column, column) for column in columns)
     return (
         f"WITH given AS MATERIALIZED (SELECT %s::text::jsonb AS a), found ({names}) AS ({with_values}) "
-        f"SELECT coalesce(jsonb_agg(jsonb_build_array({row})), '[]')::text FROM found"
+        f"SELECT encode(convert_to(coalesce(jsonb_agg(jsonb_build_array({row})), '[]')::text, 'UTF8'), "
+        "'base64') FROM found"
     )
 
 
@@ -58,13 +61,14 @@ def _read(index: int, types: Sequence[str]) -> str:
 
 
 def values_as_text(values: object) -> str:
-    """Encode a statement's parameters as one JSON string."""
-    return _encode(values).decode()
+    """Encode a statement's parameters as one JSON string, in ASCII, which every client encoding can send."""
+    text = _encode(values).decode()
+    return text if text.isascii() else _NOT_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
 def rows_of_text(text: str, data_column: int | None = None) -> list[list[Any]]:
-    """Decode rows from JSON text, and the column at index ``data_column`` from Base64."""
-    rows = _decode(text)
+    """Decode the result of ``as_json_statement``, and the column at index ``data_column`` from Base64."""
+    rows = _decode(base64.b64decode(text))
     if data_column is not None:
         for row in rows:
             row[data_column] = None if row[data_column] is None else base64.b64decode(row[data_column])

@@ -13,6 +13,7 @@ Tables and functions:
 - ``index_row`` holds index rows. Its four columns are its primary key.
 - ``log`` and ``log_topic`` are the event log (see ``stores/log.py``).
 - ``reservation`` holds the queue rows that processes are about to claim. The function ``take`` skips them.
+  One more row marks the database that the counters belong to; see ``log.sql``.
 - ``frame`` holds stream frames, numbered per stream so that trimming needs no count.
 - ``state`` has a single row, which commits only read. It holds the log's trim position, the server that the
   counters belong to, the skipped event numbers, and the base to which the sequence ``version_offset`` is
@@ -342,6 +343,40 @@ async def is_format_3(connections: Connections) -> bool:
     if applied not in (0, FORMAT_3_MIGRATIONS, len(MIGRATIONS)):
         raise needs_upgrade(connections.settings.label)
     return applied == FORMAT_3_MIGRATIONS
+
+
+def created_at(schema: str) -> str:
+    """Return an SQL expression for the time at which a store was created, which tells it from other stores.
+
+    Unlike the identity of its server, the time survives failovers and upgrades.
+
+    Args:
+        schema: the quoted name of the schema.
+    """
+    return f"(SELECT extract(epoch FROM applied_at)::text FROM {schema}.migration WHERE number = 1)"
+
+
+def has_own_functions(schema: str) -> str:
+    """Return an SQL condition that is false if the schema's functions were made for another schema name.
+
+    Function bodies are text, so they keep naming the original schema after it was renamed.
+
+    Args:
+        schema: an SQL expression for the schema's unquoted name.
+    """
+    return (
+        "NOT EXISTS (SELECT FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n "
+        f"ON n.oid = p.pronamespace WHERE n.nspname = {schema} AND p.proname = 'next_number' "
+        """AND strpos(p.prosrc, '"' || replace(n.nspname, '"', '""') || '".version_offset') = 0)"""
+    )
+
+
+def renamed_schema(settings: Settings) -> errors.StoreUnusable:
+    """Return the error for a schema that fails ``has_own_functions``."""
+    return errors.StoreUnusable(
+        f"{settings.label} was renamed, and its functions still use the tables under the original name. "
+        "Give the schema its original name again, in another database if that name is taken."
+    )
 
 
 async def migrate_schema(

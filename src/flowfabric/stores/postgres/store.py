@@ -39,7 +39,14 @@ from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
 from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_standby, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import MIGRATIONS, is_format_3, migrate_schema
+from flowfabric.stores.postgres.schema import (
+    MIGRATIONS,
+    created_at,
+    has_own_functions,
+    is_format_3,
+    migrate_schema,
+    renamed_schema,
+)
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
 from flowfabric.stores.postgres.transactions import BorrowedDatabase
 from flowfabric.stores.tables import TABLE_OF, by_table
@@ -130,6 +137,7 @@ class PostgresStore(PackedLog):
         self._pending = PendingCommits(self._connections, self._statements)
         self._suspects = Suspects()
         self._opening = False
+        self._created_at: str | None = None
 
     # Opening and closing
 
@@ -154,6 +162,12 @@ class PostgresStore(PackedLog):
         self._is_format_3 = not self._upgrade and await is_format_3(self._connections)
         if not self._is_format_3:
             await migrate_schema(self._connections)
+        schema = self.settings.schema
+        ((is_own, self._created_at),) = await self._connections.fetch(
+            f"SELECT {has_own_functions('$1')}, {created_at(quoted(schema))}", schema
+        )
+        if not is_own:
+            raise renamed_schema(self.settings)
         self._statements = Statements(quoted(self.settings.schema), is_format_3=self._is_format_3)
         await self._require_no_clock_offset()
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
@@ -423,7 +437,10 @@ class PostgresStore(PackedLog):
         Return None if the type of the connection is not supported.
         """
         client = client_of(connection)
-        return None if client is None else BorrowedDatabase(client, self._connections.settings, self.clock)
+        if client is None:
+            return None
+        created = None if self._changes is None else self._created_at
+        return BorrowedDatabase(client, id(connection), self._connections.settings, self.clock, created)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""

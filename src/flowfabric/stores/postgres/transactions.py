@@ -20,6 +20,7 @@ commits nothing, is never based on an outdated record.
 
 from __future__ import annotations
 
+import json
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,7 +41,7 @@ from flowfabric.stores.postgres.json_rows import (
 )
 from flowfabric.stores.postgres.notifications import channel_of
 from flowfabric.stores.postgres.records import State, Statements
-from flowfabric.stores.postgres.schema import MIGRATIONS
+from flowfabric.stores.postgres.schema import MIGRATIONS, created_at, has_own_functions, renamed_schema
 from flowfabric.stores.tables import TABLES, by_table, table_of
 
 if TYPE_CHECKING:
@@ -72,11 +73,17 @@ class BorrowedDatabase:
 
     Args:
         client: the adapter for the application's connection.
+        connection_id: the ``id()`` of that connection.
         settings: the store's connection settings.
         clock: the store's clock.
+        created: the store's ``schema.created_at``, or None if the store is not open.
     """
 
-    def __init__(self, client: Client, settings: Settings, clock: StoreClock) -> None:
+    def __init__(
+        self, client: Client, connection_id: int, settings: Settings, clock: StoreClock, created: str | None
+    ) -> None:
+        self._created = created
+        self.connection_id = connection_id
         self.is_awaited = client.is_awaited
         self._client = client
         self._settings = settings
@@ -162,7 +169,7 @@ class BorrowedDatabase:
             "current_setting('transaction_isolation') IN ('repeatable read', 'serializable')))::text",
             f"{self._statements.schema}.migration",
         )
-        [[database, own_ms, self._idle_timeout_ms, has_tables, self._has_snapshot]] = rows_of_text(text)
+        [[database, own_ms, self._idle_timeout_ms, has_tables, self._has_snapshot]] = json.loads(text)
         # Wait for a lock no longer than the transaction or the store itself would.
         self._lock_timeout_ms = min(own_ms or self._settings.lock_timeout_ms, self._settings.lock_timeout_ms)
         expected = _database_of(self._settings)
@@ -178,9 +185,21 @@ class BorrowedDatabase:
             )
 
     async def _applied(self) -> list[tuple[int, str]]:
-        sql = f"SELECT number, checksum FROM {self._statements.schema}.migration"
-        rows = await self._rows(sql, (), ("number", "checksum"), [])
-        return sorted((number, checksum) for number, checksum in rows)
+        """Return the applied migrations' numbers and checksums. Reject a renamed schema or another store."""
+        schema = self._statements.schema
+        facts = f"{has_own_functions('$1')}, {created_at(schema)}"
+        sql = f"SELECT number, checksum, {facts} FROM {schema}.migration"
+        columns = ("number", "checksum", "is_own", "created")
+        rows = await self._rows(sql, (TEXT,), columns, [self._settings.schema])
+        for _, _, is_own, created in rows[:1]:
+            if not is_own:
+                raise renamed_schema(self._settings)
+            if self._created not in (None, created):
+                raise errors.UnusableConnection(
+                    f"the connection leads to another store than {self._settings.label}, although the names "
+                    "are the same. Connect to the store's server and database."
+                )
+        return sorted((number, checksum) for number, checksum, *_ in rows)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:

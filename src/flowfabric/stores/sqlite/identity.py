@@ -5,8 +5,9 @@ lost or corrupt the restored file. Likewise, a write-ahead log left by the old f
 new file.
 
 A file is therefore identified by its inode and its schema version. The schema version increases by one with
-each schema change, and a backup gets a distant value. The identity is checked after every commit and on every
-poll for changes, and is saved in the lock file for the next process that opens the database.
+each schema change, and a backup gets a distant value when it is made and again when it is first opened. The
+identity is checked after every commit and on every poll for changes, and is saved in the lock file for the
+next process that opens the database.
 """
 
 from __future__ import annotations
@@ -79,9 +80,10 @@ class FileIdentity:
                 raise self._replaced("was overwritten with a backup")
 
     def _replaced(self, how: str) -> errors.StoreReplaced:
+        real = os.path.realpath(self._path)
         return errors.StoreReplaced(
             f"{self._path} {how} while it was open, so nothing can be written any more. Stop all processes "
-            f"that use it, remove {self._path}-wal and {self._path}-shm if they are still there, put the "
+            f"that use it, remove {real}-wal and {real}-shm if they are still there, put the "
             "correct database file in place, and restart the processes."
         )
 
@@ -105,16 +107,34 @@ def require_own_log(path: str, driver: Driver, lock: FileLock) -> None:
         is_own = identity.has_schema_of(saved)
         if is_own and str(identity).split()[0] != saved.split()[0]:
             _logger.warning("%s has a new inode; checking that its write-ahead log belongs to it.", path)
-            is_own = rows_with_retry(connection, "PRAGMA integrity_check(1)", path) == [("ok",)]
+            is_own = is_intact(connection, path)
     except errors.StoreCorrupt:
         is_own = False
     finally:
         connection.close()
     if not is_own:
+        real = os.path.realpath(path)
         raise errors.StoreCorrupt(
-            f"{path} and its log do not fit together: {path}-wal belongs to the previous database file. "
-            f"Stop all processes that use the database, and move {path}-wal and {path}-shm away."
+            f"{path} and its log do not fit together: {real}-wal belongs to the previous database file. "
+            f"Stop all processes that use the database, and move {real}-wal and {real}-shm away."
         )
+
+
+def is_intact(connection: Connection, path: str) -> bool:
+    """Run SQLite's integrity check, omitting tables that need the application's collations or functions."""
+
+    def check(argument: str) -> bool | None:
+        try:
+            return rows_with_retry(connection, f"PRAGMA integrity_check({argument})", path) == [("ok",)]
+        except errors.StoreError as error:
+            if type(error) is not errors.StoreError:  # damage and failures of the disk have subclasses
+                raise
+            return None
+
+    if (result := check("1")) is not None:
+        return result
+    tables = rows_with_retry(connection, "SELECT quote(name) FROM sqlite_master WHERE type = 'table'", path)
+    return all(check(name) is not False for (name,) in tables)
 
 
 def _are_near(first: int, second: int) -> bool:
@@ -124,6 +144,7 @@ def _are_near(first: int, second: int) -> bool:
 def log_bytes(path: str) -> int:
     """Return the size of a database's write-ahead log in bytes, or 0 if there is none."""
     try:
-        return Path(f"{path}-wal").stat().st_size
+        # SQLite keeps the log beside the target of a symbolic link.
+        return Path(f"{os.path.realpath(path)}-wal").stat().st_size
     except FileNotFoundError:
         return 0
