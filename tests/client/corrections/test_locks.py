@@ -297,3 +297,23 @@ async def test_a_lock_that_a_correction_has_computed_is_not_kept_for_the_next_in
     await run.wait()
     with pytest.raises(errors.ReplayNotAllowed, match="lock="):
         await correct(run, door, input=deposit.bind("c", 5))
+
+
+async def test_a_fork_that_keeps_steps_does_not_apply_a_change_of_the_state_twice(ff, sim):
+    @ff.handler(lock=by_account)
+    async def deposit(task: Task, account: str, cents: int) -> None:
+        await task.step("charge", int)
+        await task.set_state((await task.state(int) or 0) + cents)
+        await task.step("send", int)
+
+    run = await ff.submit(deposit.bind("a", 5))
+    await run.result()
+    await sim.settle()
+    before = await dump(sim.engine.store)
+    with pytest.raises(errors.ReplayNotAllowed, match="a second time"):
+        await run.fork("send")
+    assert await dump(sim.engine.store) == before
+    await (await run.fork("charge")).result()
+    await (await run.fork("send", trust_journal=True)).result()
+    await (await run.fork("send", input=deposit.bind("b", 1))).result()
+    assert (await ff.state("account/a"), await ff.state("account/b")) == (15, 1)

@@ -27,7 +27,7 @@ from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.originals import depend_on_originals, refuse_fork_without_original
 from flowfabric.core.rules.rollback.forks import share_compensations
-from flowfabric.core.rules.shared.locks import relied_revision, request_after
+from flowfabric.core.rules.shared.locks import refuse_second_state_change, relied_revision, request_after
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
@@ -146,6 +146,8 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
             has_compensations=args.has_compensations,
             advice="Fork from an earlier step, submit it again",
         )
+        if args.entries:
+            refuse_second_state_change(original, submission.lock)
     tags = {key: value for key, value in original.tags.items() if key not in TAGS_LEFT_OUT}
     tags[FORKED_FROM_TAG] = original.execution_id
     creator = work.envelope.actor

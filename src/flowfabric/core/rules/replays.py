@@ -22,7 +22,11 @@ from flowfabric.core.rules.corrections import (
 from flowfabric.core.rules.flows.joins import reopen_join
 from flowfabric.core.rules.originals import refuse_replay_without_original
 from flowfabric.core.rules.rollback.compensations import has_compensating_children
-from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, relied_revision
+from flowfabric.core.rules.shared.locks import (
+    refuse_lock_of_ancestor,
+    refuse_second_state_change,
+    relied_revision,
+)
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker, reopen_execution
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
@@ -164,18 +168,7 @@ def _refuse_journal(work: Work, execution: Execution, submission: CreateExecutio
         has_compensations=execution.compensations > 0,
         advice="Replay it without the journal" if is_terminal(execution) else "Cancel it to start again",
     )
-    # ``set_state`` is not journalled, so the handler would apply its change to its own result.
-    held = execution.lock
-    if (
-        held is not None
-        and held.has_set_state
-        and (submission is None or submission.lock in (None, held.name))
-    ):
-        raise errors.ReplayNotAllowed(
-            f"The execution has completed and set the state of the lock {held.name!r}, and a replay would "
-            "apply that change a second time. Pass trust_journal (--trust-journal) if it should.",
-            execution_id=execution.execution_id,
-        )
+    refuse_second_state_change(execution, None if submission is None else submission.lock)
 
 
 def _correct(

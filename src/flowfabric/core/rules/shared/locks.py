@@ -179,6 +179,22 @@ def refuse_lock_of_ancestor(work: Work, parent: Execution | None, name: str) -> 
         parent = None if parent.parent_id is None else work.read_unchecked(Execution, parent.parent_id)
 
 
+def refuse_second_state_change(execution: Execution, lock: str | None) -> None:
+    """Raise ``ReplayNotAllowed`` if a replay or a fork that keeps recorded steps would set the state again.
+
+    ``set_state`` is not journalled, so the handler would apply its change to its own result. ``lock`` is the
+    lock of the replay or the fork, if it is known.
+    """
+    held = execution.lock
+    if held is not None and held.has_set_state and lock in (None, held.name):
+        raise errors.ReplayNotAllowed(
+            f"The execution has completed and set the state of the lock {held.name!r}, and running it again "
+            "with its recorded steps would apply that change a second time. Pass trust_journal "
+            "(--trust-journal) if it should.",
+            execution_id=execution.execution_id,
+        )
+
+
 def write_state(work: Work, execution: Execution, data: bytes | None, encoding: str | None) -> None:
     """Add a new state, or its deletion, to the release of an execution that has just completed.
 
