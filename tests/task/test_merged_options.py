@@ -13,6 +13,7 @@ from flowfabric.contracts import BulkAct, ExecutionFilter, PreviewBulkArgs
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.core import merges
 from flowfabric.core.rules import overlap as rules
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import ExecutionNotFound
 from tests.app.clients import stranger
 from tests.simulations import everywhere, exact_instants
@@ -321,3 +322,34 @@ async def test_the_last_debounced_input_keeps_half_of_the_time_that_its_handlers
         run = await ff.submit(save, number)
         await sim.advance(10)
     assert await run.result() == 8
+
+
+def saving(ff):
+    """Register a debounced handler whose lock is computed, and return it with the list of its inputs."""
+    saved = []
+
+    @ff.handler(lock=lambda version: "document", overlap=Debounce(10, at_most=10))
+    async def save(version: int) -> None:
+        saved.append(version)
+
+    return save, saved
+
+
+@everywhere
+@pytest.mark.parametrize("how", ["by name", "with an id"])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_no_input_is_merged_past_a_run_that_queues_in_another_partition(ff, sim, how, is_cancelled):
+    save, saved = saving(ff)
+    await ff.submit(save, 1)
+    await sim.advance(2)
+    if how == "by name":
+        await stranger(ff)("save", 2)
+    else:
+        await ff.submit(save, 2, overlap="queue", execution_id=new_execution_id())
+    await sim.advance(2)
+    third = await ff.submit(save, 3)
+    if is_cancelled:
+        await third.cancel()
+    assert (await ff.submit(save, 4)).duplicate != is_cancelled
+    await sim.advance(60)
+    assert saved == [1, 2, 4]

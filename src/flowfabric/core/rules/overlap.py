@@ -47,11 +47,13 @@ from flowfabric.core.rules.shared.debounce import (
     carried_values,
     debounced_id,
     delayed_until,
+    last_in_order,
     submission_order,
 )
 from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
+    is_waiting,
     lock_blocker,
     release_lock,
     request_again,
@@ -195,7 +197,7 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
             _note_submitter(work, submission, other.execution_id)
             return Overlapped(result=ExecutionDuplicate(execution_id=other.execution_id))
     left = _cancel(work, others, _own_id(submission)) if policy.action is OverlapAction.CANCEL else ()
-    is_next = policy.action is OverlapAction.DEBOUNCE and others and not others[0].lease_epoch
+    is_next = policy.action is OverlapAction.DEBOUNCE and others and is_waiting(others[0])
     execution = _create(work, submission, policy, items, previous=others[0] if is_next else None)
     _note_submitter(work, submission, execution.execution_id)
     state = public_state(under_lane(execution, lane))
@@ -252,8 +254,12 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
     submission = args.submission
     cancels = submission.overlap is not None and submission.overlap.action is OverlapAction.CANCEL
     carried = _carried(submission, submission.tags)
-    records = work.read_all(NewestRun, _newest_ids(submission, work.now))
-    ids = dict.fromkeys((*(newest.run_id for newest in records if newest is not None), *args.open_ids))
+    newest_ids = _newest_ids(submission, work.now)
+    if submission.overlap is not None and submission.overlap.action is OverlapAction.DEBOUNCE:
+        ids = dict.fromkeys(filter(None, [last_in_order(work, newest_ids[0], args.open_ids)]))
+    else:
+        records = work.read_all(NewestRun, newest_ids)
+        ids = dict.fromkeys((*(newest.run_id for newest in records if newest is not None), *args.open_ids))
     ids.pop(submission.submitted_by or "", None)
     return [
         execution

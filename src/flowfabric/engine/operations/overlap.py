@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from flowfabric.engine.operations.submissions import Decider
     from flowfabric.stores.base import Store
 
-SKIP_ROWS: Final = 8
-"""The number of open executions that ``skip`` considers, in case some have just ended."""
+NEWEST_ROWS: Final = 8
+"""The number of open executions that ``skip`` and ``Debounce`` consider, from the newest one."""
 PAGE: Final = 500
 
 
@@ -68,8 +68,8 @@ async def with_overlaps(
 
 async def _open_ids(store: Store, scope: str, submission: CreateExecutionArgs) -> tuple[str, ...]:
     assert submission.overlap is not None
-    if submission.overlap.action is OverlapAction.SKIP:
-        return tuple(members(await store.read_index(LOCKED, scope, limit=SKIP_ROWS, descending=True)))
+    if submission.overlap.action in (OverlapAction.SKIP, OverlapAction.DEBOUNCE):
+        return tuple(members(await store.read_index(LOCKED, scope, limit=NEWEST_ROWS, descending=True)))
     ids: list[str] = []
     if submission.overlap.action is OverlapAction.CANCEL:
         async for rows in index_pages(store, LOCKED, scope, PAGE):

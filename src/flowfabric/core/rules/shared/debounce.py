@@ -12,13 +12,13 @@ from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.filters import digest
 from flowfabric.core.merges import CLOSED
-from flowfabric.core.records import Execution, NewestRun
-from flowfabric.core.rules.shared.locks import waiting_runs
+from flowfabric.core.records import Execution, NewestRun, key_for
+from flowfabric.core.rules.shared.locks import is_waiting, waiting_runs
 from flowfabric.core.rules.shared.transitions import add_blocker, time_blocker
 from flowfabric.core.vocabulary import BlockerKind
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from flowfabric.core.work import Work
 
@@ -51,8 +51,8 @@ def queue_behind_debounced(
     """Make an execution due after a debounced run that has not begun, if that run has the older input.
 
     ``execution`` must be an editable copy that has just requested its lock: at its creation if ``is_new``,
-    or else at its first claim. A new one in the lock's partition becomes the newest run, so that no later
-    input is merged into the run ahead of it.
+    or else at its first claim. It becomes the newest run, so that no later input is merged into the run
+    ahead of it; see ``last_in_order``.
     """
     carried = carried_values(carried_tags, execution.tags)
     newest = work.read(NewestRun, debounced_id(execution.lock_id, execution.execution_kind, carried))
@@ -65,15 +65,38 @@ def queue_behind_debounced(
     if not is_new and order < previous.overlap.input_order:
         return
     behind = delayed_until(previous) or 0
-    if (delayed_until(execution) or 0) > max(behind, work.now) + 1:
+    own_start = delayed_until(execution) or 0
+    if own_start > max(behind, work.now) + 1:
         return  # Its own delay puts it last, and must not hold later submissions up.
     execution.lock = replace(execution.lock, due_since=None)
     if behind:
-        due_at = min(max(behind + 1, delayed_until(execution) or 0), SAFE_INTEGER_MAX)
+        due_at = min(max(behind + 1, own_start), SAFE_INTEGER_MAX)
         add_blocker(execution, time_blocker(due_at, BlockingReason.WAITING_FOR_DELAY))
+    earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
+    execution.overlap = replace(
+        execution.overlap or CLOSED,
+        newest_id=newest.newest_id,
+        not_before=own_start,
+        earlier_ids=earlier_ids[:EARLIER_RUNS_MAX],
+        input_order=order,
+    )
     if is_new and partition_of(execution.execution_id) == partition_of(previous.execution_id):
-        earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
-        execution.overlap = replace(
-            CLOSED, newest_id=newest.newest_id, earlier_ids=earlier_ids[:EARLIER_RUNS_MAX], input_order=order
-        )
         work.edit(newest).run_id = execution.execution_id
+
+
+def last_in_order(work: Work, newest_id: str, open_ids: Sequence[str]) -> str | None:
+    """Return the id of the run with the newest input among a debounced run and those that queue behind it.
+
+    A run in another partition cannot write the ``NewestRun`` record, so it is looked for among ``open_ids``.
+    """
+    newest = work.read(NewestRun, newest_id)
+    named = None if newest is None else work.read(Execution, newest.run_id)
+    uses = {} if named is None or named.overlap is None else {named.execution_id: named.overlap}
+    work.load(*(key_for(Execution, execution_id) for execution_id in open_ids))
+    for execution_id in open_ids:
+        other = work.read_unchecked(Execution, execution_id)
+        use = other.overlap if other is not None and is_waiting(other) else None
+        if use is not None and use.newest_id == newest_id and use.policy.action is OverlapAction.QUEUE:
+            uses[execution_id] = use
+    earlier = {execution_id for use in uses.values() for execution_id in use.earlier_ids}
+    return max(uses, key=lambda one: (one not in earlier, uses[one].input_order), default=None)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
 from flowfabric.contracts.states import BlockingReason
@@ -144,16 +145,25 @@ def close_to_submissions(work: Work, execution: Execution) -> None:
     newest = work.read(NewestRun, execution.overlap.newest_id)
     if newest is None or newest.run_id != execution.execution_id:
         return
-    if waiting := waiting_runs(work, execution.overlap.earlier_ids):
+    # A run in another partition could not delete the record at its own end.
+    partition = partition_of(execution.execution_id)
+    local_ids = [one for one in execution.overlap.earlier_ids if partition_of(one) == partition]
+    if waiting := waiting_runs(work, local_ids):
         work.edit(newest).run_id = waiting[0]
     else:
         work.remove(newest)
 
 
 def waiting_runs(work: Work, execution_ids: Sequence[str]) -> tuple[str, ...]:
-    """Return the ids of those executions that have neither ended nor been claimed."""
+    """Return the ids of those executions that have neither ended nor begun."""
     executions = filter(None, work.read_all(Execution, execution_ids))
-    return tuple(one.execution_id for one in executions if not (is_terminal(one) or one.lease_epoch))
+    return tuple(one.execution_id for one in executions if is_waiting(one))
+
+
+def is_waiting(execution: Execution) -> bool:
+    """Return whether an execution has neither ended nor begun. A claim that computed its lock is no start."""
+    lacks_lock = execution.lock is not None and execution.lock.phase is not LockPhase.HELD
+    return not is_terminal(execution) and (lacks_lock or not execution.lease_epoch)
 
 
 def state_revision(work: Work, namespace: str, name: str) -> str:
