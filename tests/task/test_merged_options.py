@@ -353,3 +353,17 @@ async def test_no_input_is_merged_past_a_run_that_queues_in_another_partition(ff
     assert (await ff.submit(save, 4)).duplicate != is_cancelled
     await sim.advance(60)
     assert saved == [1, 2, 4]
+
+
+async def test_a_detached_child_queues_behind_a_debounced_run(ff, sim):
+    save, saved = saving(ff)
+
+    @ff.handler
+    async def edit(task: Task) -> None:
+        await task.submit(save, 2, overlap="queue", detach=True)
+
+    await ff.submit(save, 1)
+    await (await ff.submit(edit)).result()
+    await ff.submit(save, 3)
+    await sim.advance(60)
+    assert saved == [1, 2, 3]

@@ -68,6 +68,7 @@ from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.replays import is_undone, replay
+from flowfabric.core.rules.shared.debounce import queue_behind_debounced
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
 from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, should_split, split
@@ -234,9 +235,12 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
 
 
 def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, detach: bool) -> Execution:
-    child = add_execution(work, _declared(work, parent, creation, detach=detach))
+    creation = _declared(work, parent, creation, detach=detach)
+    child = add_execution(work, creation)
     if not detach:
         _inherit_budgets(parent, child)
+    elif creation.overlap is not None and creation.lock is not None:
+        queue_behind_debounced(work, child, creation.carried_tags, is_new=True)
     return child
 
 
