@@ -367,3 +367,25 @@ async def test_a_detached_child_queues_behind_a_debounced_run(ff, sim):
     await ff.submit(save, 3)
     await sim.advance(60)
     assert saved == [1, 2, 3]
+
+
+async def test_a_later_submission_does_not_overtake_the_replay_of_a_debounced_run(ff, sim):
+    save, saved = saving(ff)
+    run = await ff.submit(save, 1)
+    await run.cancel()
+    await run.replay()
+    await sim.advance(1)
+    await ff.submit(save, 2, overlap="queue")
+    await sim.advance(60)
+    assert saved == [1, 2]
+
+
+@pytest.mark.parametrize("options", [{"overlap": "queue"}, {"priority": 5}], ids=["queued", "debounced"])
+async def test_a_replay_stays_behind_a_debounced_run_with_an_older_input(ff, sim, options):
+    save, saved = saving(ff)
+    await ff.submit(save, 1)
+    run = await ff.submit(save, 2, **options)
+    await run.cancel()
+    await run.replay()
+    await sim.advance(60)
+    assert saved == [1, 2]

@@ -585,6 +585,19 @@ def _awaited_start(execution: Execution) -> int | None:
     return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)
 
 
+def _replayed_start(work: Work, execution: Execution) -> int:
+    """Return the start time of a replay, or 0.
+
+    A replay takes no submissions, so it does not wait for them. It stays behind the runs with older inputs.
+    """
+    start_at, use = execution.delayed_until or 0, execution.overlap
+    if not start_at or use is None or not use.newest_id:
+        return start_at
+    earlier = filter(None, work.read_all(Execution, use.earlier_ids))
+    behind = max((_awaited_start(one) or 0 for one in earlier if not is_terminal(one)), default=0)
+    return min(start_at, max(use.not_before, behind + 1))
+
+
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:
     """Make a finished execution runnable again. The next claim starts a new attempt.
 
@@ -625,6 +638,6 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         execution.published_waitpoint_ids = ()
         execution.notes_version = 0
         execution.fixed_inputs = None
-    start_at, execution.delayed_until = execution.delayed_until or 0, None
+    start_at, execution.delayed_until = _replayed_start(work, execution), None
     make_runnable(work, execution, delay_blocker(work, start_at, BlockingReason.WAITING_FOR_DELAY))
     queue_status_message(work, execution, "reopened")
