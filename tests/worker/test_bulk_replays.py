@@ -10,6 +10,7 @@ from flowfabric.client.bulk import Runs
 from flowfabric.contracts.bulk import BulkAct, PreviewBulkArgs, StartBulkArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
+from tests.simulations import everywhere
 
 HOUR = timedelta(hours=1)
 
@@ -106,3 +107,51 @@ async def test_a_bulk_replay_passes_over_its_own_replay_that_has_failed_at_once(
     )
     await sim.advance(60)
     assert [(await run.view()).generation for run in runs] == [1, 1, 1]
+
+
+async def test_a_bulk_replay_keeps_the_order_of_runs_that_were_submitted_together(ff, sim):
+    prices = []
+
+    @ff.handler(lock="lamp")
+    async def set_price(price: int) -> None:
+        prices.append(price)
+
+    await ff.pause_lane("default")
+    for run in reversed(await ff.submit_many(set_price, range(5))):
+        await run.cancel()
+        await sim.advance(1)
+    await ff.resume_lane("default")
+    await ff.runs(state="cancelled").replay()
+    await sim.advance(5)
+    assert prices == [0, 1, 2, 3, 4]
+
+
+@everywhere
+@pytest.mark.parametrize("batch", [1, 256])
+@pytest.mark.parametrize("is_inline", [False, True])
+async def test_a_bulk_replay_gives_members_the_new_results_of_their_upstreams(
+    ff, sim, monkeypatch, batch, is_inline
+):
+    monkeypatch.setattr("flowfabric.engine.operations.bulk.ROUND", batch)
+    monkeypatch.setattr("flowfabric.core.rules.flows.submit.INLINE_SIZE_MAX", 128 * is_inline)
+    price = 1
+
+    @ff.handler
+    async def fetch(task: Task) -> int:
+        await task.sleep(30)
+        return price
+
+    @ff.handler
+    async def copy(task: Task) -> int:
+        return sum((await task.inputs(int)).values())
+
+    flow = ff.flow("prices")
+    flow.add(copy, name="last", after=flow.add(copy, after=flow.add(fetch)))
+    run = await ff.submit_flow(flow, idempotency_key="monday")
+    await run.result()
+    await run.member("fetch").replay()
+    await sim.advance(60)
+    price = 2
+    assert await ff.runs(state="completed").replay() == 3
+    await sim.advance(60)
+    assert await run.member("last").result() == 2

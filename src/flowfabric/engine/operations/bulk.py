@@ -42,6 +42,7 @@ from flowfabric.engine.operations.lists import (
     newest_records,
 )
 from flowfabric.engine.operations.registry import decide_one, operation
+from flowfabric.engine.operations.replay_order import in_replay_order
 from flowfabric.engine.operations.search import Search, summarize
 
 if TYPE_CHECKING:
@@ -196,8 +197,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         oldest_until=bulk.started_at if is_oldest_first else None,
     )
     if is_oldest_first:
-        matches = [match for match in matches if match.replayed_by_bulk != request.bulk_id]
-        matches.sort(key=lambda match: match.created_at)
+        matches = await in_replay_order(engine, bulk, matches)
     selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
     batch = {
