@@ -1,6 +1,9 @@
 """The results that a handler receives from its upstream members."""
 
 import uuid
+from contextlib import suppress
+
+import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task
 from flowfabric.contracts.executions import CreateExecutionArgs
@@ -71,3 +74,34 @@ async def test_a_handler_reads_the_results_of_its_upstreams(app: FlowFabric) -> 
                 return view.result if view.public_state is PublicState.COMPLETED else None
 
             assert await until(result) == expected
+
+
+@pytest.mark.parametrize(("is_handled", "expected"), [(False, 2), (True, 1)])
+async def test_failed_tries_fix_the_inputs_only_if_the_failure_was_handled(ff, sim, is_handled, expected):
+    price = 1
+
+    def upload():
+        if price == 1:
+            raise OSError("the shop is down")
+
+    @ff.handler
+    async def fetch() -> int:
+        return price
+
+    @ff.handler(retries=0)
+    async def publish(task: Task) -> int:
+        inputs = await task.inputs(int)
+        with suppress(*[OSError] * is_handled):
+            await task.with_options(retries=2).step("upload", upload)
+        await task.step("announce", upload)
+        return inputs["fetch"]
+
+    flow = ff.flow("prices")
+    flow.add(publish, after=flow.add(fetch))
+    run = await ff.submit_flow(flow)
+    await run.wait()
+    price = 2
+    await run.member("fetch").replay()
+    await sim.advance(1)
+    await run.member("publish").replay(keep_journal=True)
+    assert await run.member("publish").result() == expected

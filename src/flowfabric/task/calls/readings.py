@@ -7,9 +7,12 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.codec import Undecodable, decode_result
 from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
-from flowfabric.core.roles import Role, role_of
+from flowfabric.core.roles import Role, owner_of, role_of
+from flowfabric.task.journal.entries import attachment_key
 
 if TYPE_CHECKING:
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.task.journal.journal import Journal
     from flowfabric.task.runtime import Runtime
 
 
@@ -23,8 +26,8 @@ async def now(runtime: Runtime) -> int:
 async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
     """Implement ``Task.inputs``."""
     async with runtime.journal.unjournalled("inputs") as call:
-        entries = runtime.journal.recorded.values()
-        times = (entry.recorded_at for entry in entries if role_of(entry) is not Role.ORDER)
+        journal = runtime.journal
+        times = (entry.recorded_at for entry in journal.recorded.values() if _is_outcome(journal, entry))
         fix = FixParentResultsArgs(
             execution_id=runtime.execution_id,
             fence=runtime.claim.fence,
@@ -46,6 +49,14 @@ async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
                 f"the result of upstream member {upstream.name!r} does not fit its type: {error}"
             )
     return results
+
+
+def _is_outcome(journal: Journal, entry: JournalEntry) -> bool:
+    """Return whether an entry may depend on the inputs. The failures of a call that runs again do not."""
+    role = role_of(entry)
+    if role is Role.FAILURE and (owner := owner_of(entry.name)) is not None:
+        return attachment_key(owner, Role.RETRY, entry.ordinal) not in journal.recorded
+    return role not in (Role.ORDER, Role.TRY, Role.PROCESS, Role.RETRY)
 
 
 async def resume_signals(runtime: Runtime) -> tuple[ResumeSignal, ...]:
