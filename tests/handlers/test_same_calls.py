@@ -206,3 +206,19 @@ async def test_equal_sets_are_one_submission_in_any_order_but_lists_are_not(simu
         for call in (notify.bind(one, [2, 1]), notify.bind({"a": {0, 8}}, [1, 2])):
             with pytest.raises(IdempotencyConflict):
                 await ff.submit(call, idempotency_key="bound")
+
+
+@everywhere
+@pytest.mark.parametrize("changed", [{"priority": 5}, {"lane": "other"}, {"timeout": 60}, {"deadline": 600}])
+async def test_a_flow_key_finds_its_flow_after_the_handlers_options_have_changed(ff, sim, changed):
+    def submit(handler, count=2, **options):
+        flow = ff.flow("order")
+        flow.add(handler.bind("lamp", count), **options)
+        return ff.submit_flow(flow, idempotency_key="order 1")
+
+    await submit(ff.handler(ship))
+    deployed = FlowFabric().handler(ship, **changed)
+    assert (await submit(deployed)).duplicate
+    for other in ({"count": 3}, {"priority": 7}, {"lane": "third"}):
+        with pytest.raises(IdempotencyConflict):
+            await submit(deployed, **other)

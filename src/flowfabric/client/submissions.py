@@ -201,9 +201,8 @@ class Submissions:
             deadline_ms = times[1][0] if times[1][1] else None
         registered = self._known(handler)
         kind = handler if isinstance(handler, str) else handler.kind
-        inherited = (
-            _inherited_fields(options, policy) if registered and options.get("idempotency_key") else ()
-        )
+        is_repeatable = options.get("idempotency_key") or options.get("execution_id")
+        inherited = _inherited_fields(options, policy) if registered and is_repeatable else ()
         if registered is not None and registered.policy is not None:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")

@@ -51,6 +51,8 @@ class Flow(Record):
     """A digest of the command that submitted the whole flow. Empty if the flow was built step by step."""
     calls_sha256: bytes = b""
     """The same digest with the members' arguments in place of their inputs' bytes. Empty before format 4."""
+    given_sha256: bytes = b""
+    """``calls_sha256`` without the options that handlers supply, if the flow has an idempotency key."""
     sealed_at: int | None = None
     """The time at which the flow was sealed. A sealed flow accepts no more members or edges."""
     tags: dict[str, str] = {}

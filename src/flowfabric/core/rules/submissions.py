@@ -416,11 +416,11 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
 
 
 def _given_digest(args: ReserveIdempotencyKeyArgs) -> bytes:
-    digest = args.digest if args.submission is None else request_digest(_as_given(args.submission))
+    digest = args.digest if args.submission is None else request_digest(as_given(args.submission))
     return digest[:DIGEST_BYTES]
 
 
-def _as_given(args: CreateExecutionArgs) -> CreateExecutionArgs:
+def as_given(args: CreateExecutionArgs) -> CreateExecutionArgs:
     """Return a submission without the options that it leaves to its handler, for a digest.
 
     A missing lane or priority gets a value that no caller can give.
@@ -454,7 +454,7 @@ def _digests_apart(
     if args is None or not (calls := call_digests_of(work, args)):
         return (), ()
     forms = [replace(args, input_payload=b"", payload_encoding=None)]
-    forms.append(_as_given(forms[0]))
+    forms.append(as_given(forms[0]))
     if args.declared_parts:
         forms.append(with_declaration(work, without_input_check(forms[0])))
     return calls, tuple(dict.fromkeys(request_digest(form)[:DIGEST_BYTES] for form in forms))

@@ -51,7 +51,8 @@ from flowfabric.core.rules.flows.edges import add_edges
 from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_of
 from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
-from flowfabric.core.rules.submissions import create_execution, request_digest
+from flowfabric.core.rules.retention import is_keyed
+from flowfabric.core.rules.submissions import as_given, create_execution, request_digest
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -135,7 +136,10 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
             # of their digests.
             submission_digest(args, [hashlib.sha256(data).digest() for data in inputs], "digests"),
             submission_digest(args, inputs),
-        ) and flow.calls_sha256 != _calls_digest(work, args):
+        ) and not (
+            flow.calls_sha256 == _calls_digest(work, args)
+            or flow.given_sha256 == _calls_digest(work, args, is_as_given=True)
+        ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
     ids = tuple(submission.execution_id for submission in args.executions)
@@ -159,6 +163,8 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     ]
     flow.submission_sha256 = submission_digest(args, digests, "digests")
     flow.calls_sha256 = _calls_digest(work, args)
+    if is_keyed(flow):
+        flow.given_sha256 = _calls_digest(work, args, is_as_given=True)
     if flow.graph is None:
         add_edges(
             work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal)
@@ -172,11 +178,16 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
 
 
-def _calls_digest(work: Work, args: SubmitFlowArgs) -> bytes:
-    """Return a digest of a flow that is the same whether its members were given by handler or by name."""
+def _calls_digest(work: Work, args: SubmitFlowArgs, *, is_as_given: bool = False) -> bytes:
+    """Return a digest of a flow that is the same whether its members were given by handler or by name.
+
+    With ``is_as_given``, it leaves out the options that the members' handlers supply.
+    """
     members, inputs = [], []
     for submission in args.executions:
-        member = with_declaration(work, without_input_check(submission))
+        member = (
+            as_given(submission) if is_as_given else with_declaration(work, without_input_check(submission))
+        )
         calls = call_digests_of(work, submission)
         members.append(msgspec.structs.replace(member, payload_encoding="call") if calls else member)
         inputs.append(calls[0] if calls else _input_digest(submission))
