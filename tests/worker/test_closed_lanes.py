@@ -8,6 +8,10 @@ CALLS = {
     "call": lambda task, child: task.call(child, 1),
     "map": lambda task, child: task.map(child, [1], concurrency=1),
     "detached": lambda task, child: task.submit(child, 1, detach=True),
+    "skipping": lambda task, child: task.submit(child, 1, detach=True, lock="a", overlap="skip"),
+    "keyed": lambda task, child: task.submit(
+        child, 1, detach=True, lock="a", overlap="cancel", idempotency_key="a"
+    ),
     "compensation": lambda task, child: task.on_rollback("undo", task.call, child, 1),
     "fork": lambda task, child: task.call(child, 1),
 }

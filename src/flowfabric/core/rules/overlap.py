@@ -41,7 +41,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.corrections import submission_of
 from flowfabric.core.rules.executions.cancel import cancel
-from flowfabric.core.rules.lanes import find_lane, refuse_submission_in_lane, under_lane
+from flowfabric.core.rules.lanes import find_lane, under_lane
 from flowfabric.core.rules.shared.debounce import (
     EARLIER_RUNS_MAX,
     carried_values,
@@ -71,6 +71,7 @@ from flowfabric.core.rules.submissions import (
     deadline_of,
     find_existing,
     request_digest,
+    require_open_lane,
     require_reserved,
     set_input,
     start_time,
@@ -187,7 +188,7 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
         older = _older_than(work, args, earlier) if policy.action is OverlapAction.CANCEL else ()
         return Overlapped(result=ExecutionDuplicate(execution_id=earlier), to_cancel=older)
     lane = find_lane(work, submission.namespace, submission.lane_id)
-    refuse_submission_in_lane(lane)
+    require_open_lane(lane, submission)
     require_reserved(work, submission)
     items = _count_items(submission) if policy.action is OverlapAction.BATCH else 0
     others = _open_runs(work, args)

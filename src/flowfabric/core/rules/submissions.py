@@ -45,6 +45,7 @@ from flowfabric.core.records import (
     Execution,
     Key,
     KeyReservation,
+    Lane,
     Lock,
     LockUse,
     Payload,
@@ -150,13 +151,19 @@ def create_execution(
             raise errors.InvalidInput(field="overlap", rule=rule, rule_is="condition")
         raise NeedsOverlap(args)
     lane = find_lane(work, args.namespace, args.lane_id)
-    refuse_submission_in_lane(lane)
+    require_open_lane(lane, args)
     require_reserved(work, args)
     execution = add_execution(work, args)
     if may_overlap and args.overlap is not None and args.lock is not None:
         queue_behind_debounced(work, execution, args.carried_tags, is_new=True)
     shown = under_lane(execution, lane)
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def require_open_lane(lane: Lane | None, args: CreateExecutionArgs) -> None:
+    """Raise ``LaneClosed`` unless the lane takes the submission. A child is part of accepted work."""
+    if not (args.is_detached_child and args.submitted_by):
+        refuse_submission_in_lane(lane)
 
 
 def find_existing(work: Work, namespace: str, execution_id: str) -> Execution | None:
@@ -391,7 +398,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     if args.submission is not None:
         # Refuse now what would refuse the execution, so that a corrected request finds its key free.
         submission = with_declaration(work, without_input_check(args.submission))
-        refuse_submission_in_lane(find_lane(work, args.namespace, submission.lane_id))
+        require_open_lane(find_lane(work, args.namespace, submission.lane_id), submission)
         require_budgets_and_quota(
             work, submission.policy, args.namespace, may_share=work.envelope.namespace is None
         )
