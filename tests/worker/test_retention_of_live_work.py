@@ -83,3 +83,22 @@ async def test_a_flow_is_kept_for_the_fork_of_a_member(sim):
     await (await ff.submit_flow(flow)).wait()
     [run] = [one async for one in ff.runs(kind="member")]
     assert await (await run.fork("fork here", input=True)).result() == 1
+
+
+@ff.handler
+async def late_waiter(task: Task, how: str) -> int:
+    if how == "many":
+        [run] = await ff.submit_many(export, [7])
+    else:
+        options = {"overlap": "skip", "lock": "a"} if "overlap" in how else {}
+        run = await ff.submit(export, 7, idempotency_key="a" if "shared" in how else None, **options)
+    await task.sleep(LONG)
+    return len(await run.result())
+
+
+@pytest.mark.parametrize("how", ["one", "many", "overlap", "shared", "shared overlap"])
+async def test_a_run_is_kept_until_the_handler_that_submitted_it_has_ended(sim, how):
+    if "shared" in how:
+        options = {"overlap": "skip", "lock": "a"} if "overlap" in how else {}
+        await (await ff.submit(export, 7, idempotency_key="a", **options)).result()
+    assert await (await ff.submit(late_waiter, how)).result() == 7

@@ -114,9 +114,11 @@ class RunCalls(Protocol):
 
     Attributes:
         loop: the event loop of the handler's worker.
+        execution_id: the id of the handler's execution.
     """
 
     loop: asyncio.AbstractEventLoop
+    execution_id: str
 
     async def call(
         self,

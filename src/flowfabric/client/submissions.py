@@ -351,11 +351,9 @@ class Submissions:
         options: SubmitOptions,
         *,
         is_many: bool = False,
-        detached_from: str | None = None,
+        is_detached: bool = False,
     ) -> list[Run[Any]]:
         """Submit executions from inside a handler, and record the outcome as a single journal entry.
-
-        ``detached_from`` is the submitter of a detached child, which a thread's context may not tell.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored.
@@ -364,11 +362,10 @@ class Submissions:
         async def create(sender: Sender) -> list[tuple[str, bool]]:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
-            if detached_from is not None:
-                commands = [
-                    replace(command, submitted_by=detached_from, is_detached_child=True)
-                    for command in commands
-                ]
+            # Keeping a run whose id the handler has chosen would keep the handler from using that id again.
+            if options.get("execution_id") is None:
+                submitter = {"submitted_by": calls.execution_id, "is_detached_child": is_detached}
+                commands = [replace(command, may_be_awaited=True, **submitter) for command in commands]
             own_ids = [
                 execution_id_of(sender.uuid(index), command.lock or command.quota_key)
                 for index, command in enumerate(commands)

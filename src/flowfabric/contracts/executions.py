@@ -134,7 +134,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution."""
     is_detached_child: bool = False
-    """Whether retention keeps the execution that ``overlap`` returns until ``submitted_by`` has ended."""
+    """Whether the execution is a detached child of ``submitted_by``, which even a closed lane accepts."""
     inherited_fields: Annotated[tuple[Name, ...], Meta(max_length=16)] = ()
     """The fields, here or in the policy, that the handler has supplied. A repeated key ignores them."""
     positional_names: Annotated[tuple[Name, ...], Meta(max_length=256)] | None = None
@@ -146,6 +146,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The digests of the arguments, if the engine cannot compute them: the input is coded, or has a set."""
     deadline_ms: DurationMs | None = None
     """The duration from which ``execution_deadline_at`` was computed, if any. A replay or a fork gets it."""
+    may_be_awaited: bool = False
+    """Whether retention keeps the execution that the submission gets until ``submitted_by`` has ended."""
 
     @property
     def overlaps(self) -> bool:

@@ -72,7 +72,7 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     key_windows: dict[str, int] = {}
     """The windows of further idempotency keys, by the key's digest."""
     submitter_ids: tuple[str, ...] = ()
-    """The executions that got this one as a detached child. Retention keeps it until they have ended."""
+    """The executions whose handlers have submitted this one. Retention keeps it until they have ended."""
 
 
 class NewestRun(Record):

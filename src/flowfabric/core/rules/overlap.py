@@ -70,6 +70,7 @@ from flowfabric.core.rules.submissions import (
     add_execution,
     deadline_of,
     find_existing,
+    keep_for_submitter,
     request_digest,
     require_open_lane,
     require_reserved,
@@ -88,8 +89,6 @@ ALIASES: Final = "/overlap"
 CANCELLED_AT_ONCE: Final = 32
 CLOCK_LAG_MS: Final = 1_000
 """The time allowed between a submitter's reading of the clock and its commit. More only costs another run."""
-SUBMITTERS_MAX: Final = 512
-"""The number of submitters that a run is retained for. It is retained for later ones while they wait."""
 DEADLINE_SLOTS: Final = 4
 """The number of batches that are open at once and differ only in their deadlines."""
 
@@ -186,6 +185,8 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
         raise errors.InvalidInput(field="overlap", rule="given together with a lock", rule_is="condition")
     if (earlier := _earlier_id(work, submission)) is not None:
         older = _older_than(work, args, earlier) if policy.action is OverlapAction.CANCEL else ()
+        if submission.may_be_awaited and (execution := work.read(Execution, earlier)) is not None:
+            _note_submitter(work, submission, execution)
         return Overlapped(result=ExecutionDuplicate(execution_id=earlier), to_cancel=older)
     lane = find_lane(work, submission.namespace, submission.lane_id)
     require_open_lane(lane, submission)
@@ -195,12 +196,12 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     for other in others:
         if _is_absorbed(work, submission, other, items):
             _leave_alias(work, submission, other)
-            _note_submitter(work, submission, other.execution_id)
+            _note_submitter(work, submission, other)
             return Overlapped(result=ExecutionDuplicate(execution_id=other.execution_id))
     left = _cancel(work, others, _own_id(submission)) if policy.action is OverlapAction.CANCEL else ()
     is_next = policy.action is OverlapAction.DEBOUNCE and others and is_waiting(others[0])
     execution = _create(work, submission, policy, items, previous=others[0] if is_next else None)
-    _note_submitter(work, submission, execution.execution_id)
+    _note_submitter(work, submission, execution)
     state = public_state(under_lane(execution, lane))
     created = ExecutionCreated(execution_id=execution.execution_id, public_state=state)
     return Overlapped(result=created, to_cancel=left)
@@ -235,15 +236,9 @@ def _leave_alias(work: Work, args: CreateExecutionArgs, execution: Execution) ->
         )
 
 
-def _note_submitter(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
-    """Record the submitter of a detached child in the execution that it gets, if this commit can write it."""
-    if not (args.is_detached_child and args.submitted_by):
-        return
-    execution = work.execution(execution_id)
-    use = execution.overlap or CLOSED
-    is_local = partition_of(execution_id) == partition_of(_own_id(args))
-    if is_local and args.submitted_by not in use.submitter_ids and len(use.submitter_ids) < SUBMITTERS_MAX:
-        work.edit(execution).overlap = replace(use, submitter_ids=(*use.submitter_ids, args.submitted_by))
+def _note_submitter(work: Work, args: CreateExecutionArgs, execution: Execution) -> None:
+    if partition_of(execution.execution_id) == partition_of(_own_id(args)):
+        keep_for_submitter(work, args, execution.execution_id)
 
 
 def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:

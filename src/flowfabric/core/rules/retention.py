@@ -9,8 +9,8 @@ Invariants:
 - A tree (``engine.operations.trees``) is deleted once all its members are due, so the root's tags find their
   data for as long as it is stored. An attached child is never deleted before its parent's deletion has begun;
   a child whose parent is gone is a root.
-- An original is kept as long as the forks that read from it. A detached child is kept until its submitter and
-  the submitter's forks have ended.
+- An original is kept as long as the forks that read from it. A detached child, or a run from a journalled
+  submission, is kept until its submitter and the submitter's forks have ended.
 - An execution is kept while a handler that has lost its lease still keeps its lock.
 - An execution is kept while it has waiters, even after they have been woken, and until its failure hook
   has ended.
@@ -165,9 +165,9 @@ def is_child_of(child: Execution, parent: Execution) -> bool:
 
 
 def _has_open_submitter(work: Work, execution: Execution) -> bool:
-    """Return whether the execution is a detached child that an unfinished execution may still read.
+    """Return whether an unfinished execution may still wait for this one, which is no attached child.
 
-    The possible readers are the executions that submitted the child, and their forks.
+    The possible readers are the executions that submitted it, and their forks.
     """
     link = execution.parent
     readers = [] if link is None or link.depth else [link.execution_id]

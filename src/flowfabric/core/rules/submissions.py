@@ -38,7 +38,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
-from flowfabric.core.merges import key_window_ms
+from flowfabric.core.merges import CLOSED, key_window_ms
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
@@ -80,6 +80,9 @@ Two stages are needed because the key and the execution may be in different part
 checked one after the other. An execution that is being created concurrently had its key checked before the
 reservation was closed, so it exists long before the second stage looks for it.
 """
+
+SUBMITTERS_MAX: Final = 512
+"""The number of submitters that a run is retained for. It is retained for later ones while they wait."""
 
 _NO_PRIORITY: Final = SAFE_INTEGER_MAX + 1
 
@@ -138,6 +141,7 @@ def create_execution(
     if find_existing(work, args.namespace, args.execution_id) is not None:
         if may_overlap and args.overlaps and args.lock is not None:
             raise NeedsOverlap(args)  # A repeated request completes its cancellations.
+        keep_for_submitter(work, args, args.execution_id)
         return ExecutionDuplicate(execution_id=args.execution_id)
     if args.declared_parts:
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
@@ -156,8 +160,20 @@ def create_execution(
     execution = add_execution(work, args)
     if may_overlap and args.overlap is not None and args.lock is not None:
         queue_behind_debounced(work, execution, args.carried_tags, is_new=True)
+    if args.may_be_awaited:
+        keep_for_submitter(work, args, args.execution_id)
     shown = under_lane(execution, lane)
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def keep_for_submitter(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
+    """Record in the execution that a submission gets that its submitter may yet wait for it."""
+    execution = work.read(Execution, execution_id) if args.may_be_awaited else None
+    if execution is None or not args.submitted_by:
+        return
+    use = execution.overlap or CLOSED
+    if args.submitted_by not in use.submitter_ids and len(use.submitter_ids) < SUBMITTERS_MAX:
+        work.edit(execution).overlap = replace(use, submitter_ids=(*use.submitter_ids, args.submitted_by))
 
 
 def require_open_lane(lane: Lane | None, args: CreateExecutionArgs) -> None:

@@ -65,7 +65,7 @@ async def _submit_overlapping(
     """Submit a detached execution as ``ff.submit`` does, because it may turn out to be an existing one."""
     calls, engine = JournalledCalls(runtime), runtime.leased.engine
     [run] = await runtime.submissions.submit_once(
-        calls, lambda: engine, handler, [value], options, detached_from=runtime.execution_id
+        calls, lambda: engine, handler, [value], options, is_detached=True
     )
     return run
 

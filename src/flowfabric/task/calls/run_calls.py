@@ -92,6 +92,7 @@ class JournalledCalls:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self.loop = runtime, runtime.run.loop
+        self.execution_id = runtime.execution_id
 
     @property
     def _journal(self) -> Journal:
