@@ -190,6 +190,8 @@ class CompleteExecutionArgs(Command[CompleteExecutionResult]):
     """Whether ``state_payload`` replaces the state of the execution's lock. None deletes the state."""
     state_payload: ResultPayload | None = None
     state_encoding: OptionalName | None = None
+    state_set_after: Amount = 0
+    """The digest of the last call with a new name before the handler first set the state, or 0."""
 
 
 class RetryScheduled(Outcome, tag="RetryScheduled"):

@@ -196,6 +196,8 @@ class CopyJournalArgs(Command[bool]):
     """Whether any of the fork's entries, in all batches, may depend on the state of the original's lock."""
     has_compensations: bool = False
     """Whether any of them registers a compensation."""
+    keeps_state_change: bool = False
+    """Whether they include the work after which the original has set the state of its lock."""
 
 
 class SaveBulkArgs(Command[bool]):

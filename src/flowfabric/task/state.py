@@ -27,7 +27,7 @@ from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.filters import digest
-from flowfabric.core.roles import STATE_COPY_SUFFIX, Role, role_of
+from flowfabric.core.roles import STATE_COPY_SUFFIX, Role, call_digest, role_of
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -47,9 +47,11 @@ class RunState:
 
     Attributes:
         new: the encoded state that the handler has set, or None if it has set none.
+        set_after: see ``CompleteExecutionArgs.state_set_after``.
     """
 
     new: tuple[bytes | None, str | None] | None = None
+    set_after = 0
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -129,6 +131,8 @@ class RunState:
         encoded = (None, None) if value is None else self._encode(value)
         async with self._journal.unjournalled("set_state"):
             self._journal.require_unstopped(self._journal.branch())
+        if self.new is None and self._journal.ordinals:
+            self.set_after = call_digest((next(reversed(self._journal.ordinals)), 0))
         self.new = encoded
 
     def _encode(self, value: Any) -> tuple[bytes, str]:

@@ -94,6 +94,7 @@ class Invocation:
     _unreached_steps = ""
     _origin: tuple[str, Failure | None] = "", None
     _new_state: tuple[bytes | None, str | None] | None = None
+    _state_set_after = 0
 
     def __init__(
         self,
@@ -235,7 +236,8 @@ class Invocation:
         if runtime.has("journal"):
             await runtime.journal.end_run()
             self._unreached_steps = printable(runtime.journal.guard.unreached_steps())
-            self._new_state = runtime.state.new if runtime.has("state") else None
+            if runtime.has("state"):
+                self._new_state, self._state_set_after = runtime.state.new, runtime.state.set_after
         return value
 
     async def _invoke(self, arguments: list[Any], named: dict[str, Any]) -> Any:
@@ -300,7 +302,13 @@ class Invocation:
         if data is not None and leased.has_codecs:
             data, encoding = await leased.encode(data, encoding)
             require_size(data, RESULT_BYTES_MAX, "the state")
-        return replace(completed, writes_state=True, state_payload=data, state_encoding=encoding)
+        return replace(
+            completed,
+            writes_state=True,
+            state_payload=data,
+            state_encoding=encoding,
+            state_set_after=self._state_set_after,
+        )
 
 
 def with_named_input(handler: Handler[..., Any], claim: ClaimedWork) -> ClaimedWork:

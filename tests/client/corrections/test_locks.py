@@ -317,3 +317,22 @@ async def test_a_fork_that_keeps_steps_does_not_apply_a_change_of_the_state_twic
     await (await run.fork("send", trust_journal=True)).result()
     await (await run.fork("send", input=deposit.bind("b", 1))).result()
     assert (await ff.state("account/a"), await ff.state("account/b")) == (15, 1)
+
+
+@everywhere
+async def test_a_fork_from_before_set_state_changes_the_state_again(ff, sim):
+    @ff.handler(lock="a")
+    async def deposit(task: Task) -> None:
+        await task.step("check", int)
+        await task.step("charge", int)
+        await task.sleep(5)
+        await task.set_state((await task.state(int) or 0) + 5)
+        await task.sleep(5)
+        await task.step("send", int)
+
+    run = await ff.submit(deposit)
+    await run.result()
+    with pytest.raises(errors.ReplayNotAllowed, match="a second time"):
+        await run.fork("send")
+    await (await run.fork("charge")).result()
+    assert await ff.state("a") == 10

@@ -44,6 +44,8 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     stopping: tuple[StoppingHandler, ...] = ()
     has_set_state: bool = False
     """Whether the execution has completed with a new state under this request."""
+    state_set_after: int = 0
+    """See ``CompleteExecutionArgs``. A fork that makes this call again has yet to change the state."""
 
 
 class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

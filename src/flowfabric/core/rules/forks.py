@@ -146,13 +146,12 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
             has_compensations=args.has_compensations,
             advice="Fork from an earlier step, submit it again",
         )
-        if args.entries:
+        if args.keeps_state_change:
             refuse_second_state_change(original, submission.lock)
     tags = {key: value for key, value in original.tags.items() if key not in TAGS_LEFT_OUT}
     tags[FORKED_FROM_TAG] = original.execution_id
-    creator = work.envelope.actor
     create_execution(
-        work, replace(submission, execution_id=args.fork_id, tags=tags, creator_identity=creator)
+        work, replace(submission, execution_id=args.fork_id, tags=tags, creator_identity=work.envelope.actor)
     )
     fork = work.edit(work.execution(args.fork_id))
     is_corrected = is_new_input(original, submission)

@@ -39,7 +39,9 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
         ReplayNotAllowed: a rollback has undone work that precedes the step.
     """
     original = await require_execution(engine, args.execution_id, envelope.namespace)
-    entries = _entries_before(args.step, await _journal_in_order(engine, original), original)
+    journal = await _journal_in_order(engine, original)
+    entries = _entries_before(args.step, journal, original)
+    keeps_state_change = _keeps_state_change(original, journal, entries)
     refuse_undone(original, entries, args.step)
     # Waitpoints belong to the original execution. Copy the journal entry of a waitpoint only if the signal
     # that it received is copied too. Otherwise the fork creates a new waitpoint.
@@ -64,6 +66,7 @@ async def fork_execution(engine: Context, args: ForkExecutionArgs, envelope: Env
             is_last=offset + size >= len(entries),
             follows_state=follows_state,
             has_compensations=has_compensations,
+            keeps_state_change=keeps_state_change,
         )
         if not await engine.execute_direct(piece, envelope):
             break
@@ -118,6 +121,18 @@ def _entries_before(step: str, entries: list[JournalRecord], original: Execution
     shown = ", ".join(map(repr, list(names)[:NAMES_SHOWN])) or "none"
     raise errors.InvalidInput(
         field="step", value=repr(step), rule=f"a step that the execution has used: {shown}"
+    )
+
+
+def _keeps_state_change(original: Execution, journal: list[JournalRecord], kept: list[JournalRecord]) -> bool:
+    """Return whether a fork keeps entries, and does not repeat the call after which the state was set."""
+    if not kept or original.lock is None or not original.lock.has_set_state:
+        return False
+    identities = {entry.identity for entry in kept}
+    return not any(
+        original.lock.state_set_after in map(roles.call_digest, _calls_in(entry))
+        for entry in journal
+        if entry.identity not in identities and roles.role_of(entry) is not Role.ORDER
     )
 
 

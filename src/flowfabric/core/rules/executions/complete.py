@@ -65,7 +65,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         execution.has_unchecked_input = False
         end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
         if args.writes_state:
-            write_state(work, execution, args.state_payload, args.state_encoding)
+            write_state(work, execution, args.state_payload, args.state_encoding, args.state_set_after)
     else:
         finish_rollback(work, execution)
     if args.result_payload is not None and execution.rollback is None:

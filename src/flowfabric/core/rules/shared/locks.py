@@ -205,7 +205,9 @@ def refuse_second_state_change(execution: Execution, lock: str | None) -> None:
         )
 
 
-def write_state(work: Work, execution: Execution, data: bytes | None, encoding: str | None) -> None:
+def write_state(
+    work: Work, execution: Execution, data: bytes | None, encoding: str | None, set_after: int
+) -> None:
     """Add a new state, or its deletion, to the release of an execution that has just completed.
 
     ``execution`` must be an editable copy.
@@ -219,7 +221,7 @@ def write_state(work: Work, execution: Execution, data: bytes | None, encoding: 
         )
     release = work.read(LockRelease, execution.ticket)
     assert release is not None
-    execution.lock = replace(execution.lock, has_set_state=True)
+    execution.lock = replace(execution.lock, has_set_state=True, state_set_after=set_after)
     revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]
     if revision != execution.lock.revision:
         work.edit(release).revision = revision
