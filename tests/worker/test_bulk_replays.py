@@ -155,3 +155,31 @@ async def test_a_bulk_replay_gives_members_the_new_results_of_their_upstreams(
     assert await ff.runs(state="completed").replay() == 3
     await sim.advance(60)
     assert await run.member("last").result() == 2
+
+
+async def test_a_bulk_replay_waits_while_upstream_members_exceed_its_limit(ff, sim):
+    @ff.handler
+    async def work() -> None: ...
+
+    flow = ff.flow("chain")
+    flow.add(work, name="last", after=[flow.add(work, name=name) for name in "abc"])
+    run = await ff.submit_flow(flow)
+    await run.result()
+    await sim.advance(1)
+    for name in "abc":
+        await run.member(name).replay()
+    await sim.advance(1)
+    other = await ff.submit(work)
+    await sim.advance(1)
+    await ff.pause_lane("default")
+    completed = ExecutionFilter(state=PublicState.COMPLETED)
+    await ff.engine.execute(
+        StartBulkArgs(
+            bulk_id=str(uuid.uuid4()), namespace=ff.namespace, act=BulkAct.REPLAY, filter=completed, at_once=1
+        )
+    )
+    await sim.advance(60)
+    assert (await ff.runs(state="open").count(), (await other.view()).generation) == (4, 0)
+    await ff.resume_lane("default")
+    await sim.advance(60)
+    assert sorted([(await one.view()).generation async for one in ff.runs()]) == [1, 1, 2, 2, 2]

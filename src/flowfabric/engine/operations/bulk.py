@@ -184,7 +184,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         if public_state(execution) in (PublicState.WAITING, PublicState.ACTIVE)
     )
     room = min(ROUND, (request.at_once or ROUND) - len(in_flight))
-    if not room:
+    if room <= 0:
         return progress
     criteria = request.filter.at(bulk.started_at)
     search = await Search.begin(engine, bulk.namespace)
