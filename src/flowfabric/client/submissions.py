@@ -202,9 +202,8 @@ class Submissions:
             deadline_ms = times[1][0] if times[1][1] else None
         registered = self._known(handler)
         kind = handler if isinstance(handler, str) else handler.kind
-        inherited = (
-            _inherited_fields(options, policy) if registered and options.get("idempotency_key") else ()
-        )
+        is_repeatable = options.get("idempotency_key") or options.get("execution_id")
+        inherited = _inherited_fields(options, policy) if registered and is_repeatable else ()
         if registered is not None and registered.policy is not None:
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
@@ -369,6 +368,12 @@ class Submissions:
         async def create(sender: Sender) -> list[tuple[str, bool]]:
             commands = await self.creations(sender, handler, inputs, options)
             commands = with_own_keys(commands) if is_many else commands
+            # Keeping a run whose id the handler has chosen would keep the handler from using that id again.
+            if options.get("execution_id") is None:
+                commands = [
+                    replace(command, submitted_by=calls.execution_id, may_be_awaited=True)
+                    for command in commands
+                ]
             if detached_from is not None:
                 parent_id, fence = detached_from()
                 commands = [

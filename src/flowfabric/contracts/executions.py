@@ -134,7 +134,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     submitted_by: ExecutionId | None = None
     """The execution whose handler submits this one. ``overlap`` ignores that execution."""
     is_detached_child: bool = False
-    """Whether retention keeps the execution that ``overlap`` returns until ``submitted_by`` has ended."""
+    """Whether the execution is a detached child of ``submitted_by``, which even a closed lane accepts."""
     inherited_fields: Annotated[tuple[Name, ...], Meta(max_length=16)] = ()
     """The fields, here or in the policy, that the handler has supplied. A repeated key ignores them."""
     positional_names: Annotated[tuple[Name, ...], Meta(max_length=256)] | None = None
@@ -153,6 +153,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """
     submitter_fence: LeaseFence | None = None
     """The lease of ``submitted_by``, with which a worker's token may submit a detached child in a batch."""
+    may_be_awaited: bool = False
+    """Whether retention keeps the execution that the submission gets until ``submitted_by`` has ended."""
 
     @property
     def overlaps(self) -> bool:
@@ -195,6 +197,8 @@ class CompleteExecutionArgs(Command[CompleteExecutionResult]):
     """Whether ``state_payload`` replaces the state of the execution's lock. None deletes the state."""
     state_payload: ResultPayload | None = None
     state_encoding: OptionalName | None = None
+    state_set_after: Amount = 0
+    """The digest of the last call with a new name before the handler first set the state, or 0."""
 
 
 class RetryScheduled(Outcome, tag="RetryScheduled"):

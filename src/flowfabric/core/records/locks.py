@@ -46,6 +46,8 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """Whether the execution has completed with a new state under this request."""
     check_at: int | None = None
     """When to check that a lock in another partition still has the ticket in its queue."""
+    state_set_after: int = 0
+    """See ``CompleteExecutionArgs``. A fork that makes this call again has yet to change the state."""
 
 
 class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -74,7 +76,7 @@ class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     key_windows: dict[str, int] = {}
     """The windows of further idempotency keys, by the key's digest."""
     submitter_ids: tuple[str, ...] = ()
-    """The executions that got this one as a detached child. Retention keeps it until they have ended."""
+    """The executions whose handlers have submitted this one. Retention keeps it until they have ended."""
 
 
 class NewestRun(Record):

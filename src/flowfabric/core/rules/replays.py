@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
-from flowfabric.core.records import ChildSuccess, Execution
+from flowfabric.core.records import ChildSuccess, Execution, KeyReservation
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.corrections import (
@@ -23,9 +23,14 @@ from flowfabric.core.rules.flows.joins import reopen_join
 from flowfabric.core.rules.originals import refuse_replay_without_original
 from flowfabric.core.rules.rollback.compensations import has_compensating_children
 from flowfabric.core.rules.schedules.replays import queue_in_schedule
-from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, relied_revision
+from flowfabric.core.rules.shared.locks import (
+    refuse_lock_of_ancestor,
+    refuse_second_state_change,
+    relied_revision,
+)
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker, reopen_execution
+from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
@@ -42,7 +47,8 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: checked in this
         order.
-        ReplayNotAllowed: the journal cannot be kept, or a new input needs a lock.
+        ReplayNotAllowed: the journal cannot be kept, a new input needs a lock, or another open execution
+            has the idempotency key.
         InvalidInput: see ``corrected_submission``.
         FlowAlreadyTerminal, DepsNotSatisfied: the execution's flow was cancelled, or its join would skip it
         again.
@@ -74,6 +80,8 @@ def replay(
     Nothing is changed if ``MaxReplaysExhausted`` or ``ReplayNotAllowed`` is raised.
     """
     _refuse_replay(execution, args)
+    if execution.idempotency_key and (execution.rollback is None or not args.keep_journal):
+        _refuse_taken_key(work, execution)
     if submission is not None and args.keep_journal:
         _refuse_unfinished_rollback(work, execution, submission)
     # An unfinished rollback may always continue: it writes no state, and its journal has the state it read.
@@ -140,6 +148,18 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
         )
 
 
+def _refuse_taken_key(work: Work, execution: Execution) -> None:
+    identity = key_reservation_identity(execution.namespace, execution.idempotency_key)
+    bound = work.read_unchecked(KeyReservation, identity)
+    other = None if bound is None else work.read_unchecked(Execution, bound.execution_id)
+    if other is not None and not is_terminal(other):
+        raise errors.ReplayNotAllowed(
+            f"The execution's idempotency key now belongs to {other.execution_id}, which has not ended. Wait "
+            "for that execution or cancel it, and then replay this one.",
+            execution_id=execution.execution_id,
+        )
+
+
 def _refuse_unfinished_rollback(work: Work, execution: Execution, submission: CreateExecutionArgs) -> None:
     if execution.rollback is not None:
         raise errors.ReplayNotAllowed(
@@ -166,18 +186,7 @@ def _refuse_journal(work: Work, execution: Execution, submission: CreateExecutio
         has_compensations=execution.compensations > 0,
         advice="Replay it without the journal" if is_terminal(execution) else "Cancel it to start again",
     )
-    # ``set_state`` is not journalled, so the handler would apply its change to its own result.
-    held = execution.lock
-    if (
-        held is not None
-        and held.has_set_state
-        and (submission is None or submission.lock in (None, held.name))
-    ):
-        raise errors.ReplayNotAllowed(
-            f"The execution has completed and set the state of the lock {held.name!r}, and a replay would "
-            "apply that change a second time. Pass trust_journal (--trust-journal) if it should.",
-            execution_id=execution.execution_id,
-        )
+    refuse_second_state_change(execution, None if submission is None else submission.lock)
 
 
 def _correct(

@@ -38,7 +38,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
-from flowfabric.core.merges import key_window_ms
+from flowfabric.core.merges import CLOSED, key_window_ms
 from flowfabric.core.origins import compared_input, key_seed_of
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
@@ -46,6 +46,7 @@ from flowfabric.core.records import (
     Execution,
     Key,
     KeyReservation,
+    Lane,
     Lock,
     LockUse,
     Payload,
@@ -80,6 +81,9 @@ Two stages are needed because the key and the execution may be in different part
 checked one after the other. An execution that is being created concurrently had its key checked before the
 reservation was closed, so it exists long before the second stage looks for it.
 """
+
+SUBMITTERS_MAX: Final = 512
+"""The number of submitters that a run is retained for. It is retained for later ones while they wait."""
 
 _NO_PRIORITY: Final = SAFE_INTEGER_MAX + 1
 
@@ -138,6 +142,7 @@ def create_execution(
     if find_existing(work, args.namespace, args.execution_id) is not None:
         if may_overlap and args.overlaps and args.lock is not None:
             raise NeedsOverlap(args)  # A repeated request completes its cancellations.
+        keep_for_submitter(work, args, args.execution_id)
         return ExecutionDuplicate(execution_id=args.execution_id)
     if args.declared_parts:
         work.load(declarations_key(args.namespace, args.execution_kind), lane_subject(args))
@@ -151,13 +156,31 @@ def create_execution(
             raise errors.InvalidInput(field="overlap", rule=rule, rule_is="condition")
         raise NeedsOverlap(args)
     lane = find_lane(work, args.namespace, args.lane_id)
-    refuse_submission_in_lane(lane)
+    require_open_lane(lane, args)
     require_reserved(work, args)
     execution = add_execution(work, args)
     if may_overlap and args.overlap is not None and args.lock is not None:
         queue_behind_debounced(work, execution, args.carried_tags, is_new=True)
+    if args.may_be_awaited:
+        keep_for_submitter(work, args, args.execution_id)
     shown = under_lane(execution, lane)
     return ExecutionCreated(execution_id=args.execution_id, public_state=public_state(shown))
+
+
+def keep_for_submitter(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
+    """Record in the execution that a submission gets that its submitter may yet wait for it."""
+    execution = work.read(Execution, execution_id) if args.may_be_awaited else None
+    if execution is None or not args.submitted_by:
+        return
+    use = execution.overlap or CLOSED
+    if args.submitted_by not in use.submitter_ids and len(use.submitter_ids) < SUBMITTERS_MAX:
+        work.edit(execution).overlap = replace(use, submitter_ids=(*use.submitter_ids, args.submitted_by))
+
+
+def require_open_lane(lane: Lane | None, args: CreateExecutionArgs) -> None:
+    """Raise ``LaneClosed`` unless the lane takes the submission. A child is part of accepted work."""
+    if not (args.is_detached_child and args.submitted_by):
+        refuse_submission_in_lane(lane)
 
 
 def find_existing(work: Work, namespace: str, execution_id: str) -> Execution | None:
@@ -396,7 +419,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     if args.submission is not None and survivor is None:
         # Refuse now what would refuse the execution, so that a corrected request finds its key free.
         submission = with_declaration(work, without_input_check(args.submission))
-        refuse_submission_in_lane(find_lane(work, args.namespace, submission.lane_id))
+        require_open_lane(find_lane(work, args.namespace, submission.lane_id), submission)
         require_budgets_and_quota(
             work, submission.policy, args.namespace, may_share=work.envelope.namespace is None
         )
@@ -446,11 +469,11 @@ def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
 
 
 def _given_digest(args: ReserveIdempotencyKeyArgs) -> bytes:
-    digest = args.digest if args.submission is None else request_digest(_as_given(args.submission))
+    digest = args.digest if args.submission is None else request_digest(as_given(args.submission))
     return digest[:DIGEST_BYTES]
 
 
-def _as_given(args: CreateExecutionArgs) -> CreateExecutionArgs:
+def as_given(args: CreateExecutionArgs) -> CreateExecutionArgs:
     """Return a submission without the options that it leaves to its handler, for a digest.
 
     A missing lane or priority gets a value that no caller can give.
@@ -484,7 +507,7 @@ def _digests_apart(
     if args is None or not (calls := call_digests_of(work, args)):
         return (), ()
     forms = [replace(args, input_payload=b"", payload_encoding=None)]
-    forms.append(_as_given(forms[0]))
+    forms.append(as_given(forms[0]))
     if args.declared_parts:
         forms.append(with_declaration(work, without_input_check(forms[0])))
     return calls, tuple(dict.fromkeys(request_digest(form)[:DIGEST_BYTES] for form in forms))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX
 from flowfabric.contracts.states import BlockingReason
@@ -144,16 +145,25 @@ def close_to_submissions(work: Work, execution: Execution) -> None:
     newest = work.read(NewestRun, execution.overlap.newest_id)
     if newest is None or newest.run_id != execution.execution_id:
         return
-    if waiting := waiting_runs(work, execution.overlap.earlier_ids):
+    # A run in another partition could not delete the record at its own end.
+    partition = partition_of(execution.execution_id)
+    local_ids = [one for one in execution.overlap.earlier_ids if partition_of(one) == partition]
+    if waiting := waiting_runs(work, local_ids):
         work.edit(newest).run_id = waiting[0]
     else:
         work.remove(newest)
 
 
 def waiting_runs(work: Work, execution_ids: Sequence[str]) -> tuple[str, ...]:
-    """Return the ids of those executions that have neither ended nor been claimed."""
+    """Return the ids of those executions that have neither ended nor begun."""
     executions = filter(None, work.read_all(Execution, execution_ids))
-    return tuple(one.execution_id for one in executions if not (is_terminal(one) or one.lease_epoch))
+    return tuple(one.execution_id for one in executions if is_waiting(one))
+
+
+def is_waiting(execution: Execution) -> bool:
+    """Return whether an execution has neither ended nor begun. A claim that computed its lock is no start."""
+    lacks_lock = execution.lock is not None and execution.lock.phase is not LockPhase.HELD
+    return not is_terminal(execution) and (lacks_lock or not execution.lease_epoch)
 
 
 def state_revision(work: Work, namespace: str, name: str) -> str:
@@ -179,7 +189,25 @@ def refuse_lock_of_ancestor(work: Work, parent: Execution | None, name: str) -> 
         parent = None if parent.parent_id is None else work.read_unchecked(Execution, parent.parent_id)
 
 
-def write_state(work: Work, execution: Execution, data: bytes | None, encoding: str | None) -> None:
+def refuse_second_state_change(execution: Execution, lock: str | None) -> None:
+    """Raise ``ReplayNotAllowed`` if a replay or a fork that keeps recorded steps would set the state again.
+
+    ``set_state`` is not journalled, so the handler would apply its change to its own result. ``lock`` is the
+    lock of the replay or the fork, if it is known.
+    """
+    held = execution.lock
+    if held is not None and held.has_set_state and lock in (None, held.name):
+        raise errors.ReplayNotAllowed(
+            f"The execution has completed and set the state of the lock {held.name!r}, and running it again "
+            "with its recorded steps would apply that change a second time. Pass trust_journal "
+            "(--trust-journal) if it should.",
+            execution_id=execution.execution_id,
+        )
+
+
+def write_state(
+    work: Work, execution: Execution, data: bytes | None, encoding: str | None, set_after: int
+) -> None:
     """Add a new state, or its deletion, to the release of an execution that has just completed.
 
     ``execution`` must be an editable copy.
@@ -193,7 +221,7 @@ def write_state(work: Work, execution: Execution, data: bytes | None, encoding: 
         )
     release = work.read(LockRelease, execution.ticket)
     assert release is not None
-    execution.lock = replace(execution.lock, has_set_state=True)
+    execution.lock = replace(execution.lock, has_set_state=True, state_set_after=set_after)
     revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]
     if revision != execution.lock.revision:
         work.edit(release).revision = revision
