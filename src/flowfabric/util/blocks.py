@@ -19,7 +19,7 @@ class _Block(Generic[T]):
     def __enter__(self) -> T:
         return next(self._generator)
 
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool | None:
         if error is None:
             next(self._generator, None)
             return False
