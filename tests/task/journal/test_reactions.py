@@ -1,6 +1,7 @@
 """What a handler did because a call failed never answers another call of the retry."""
 
 import asyncio
+import functools
 import itertools
 import uuid
 from datetime import timedelta
@@ -303,6 +304,38 @@ async def with_count(task, did, item, count):
     await task.step("mail", lambda name, _: did.append(name), item, count)
 
 
+class User:
+    def __init__(self, name, outbox):
+        self.name, self.outbox = name, outbox
+
+    def notify(self, text):
+        self.outbox.append(self.name)
+
+
+async def with_method(task, did, item, count):
+    await task.step("mail", User(item, did).notify, "paid")
+
+
+async def with_closure(task, did, item, count):
+    await task.step("mail", lambda text: did.append(item), "paid")
+
+
+def next_number(series):
+    return uuid.uuid4().hex
+
+
+async def with_number(task, did, item, count):
+    number = await task.step("number", next_number, "invoice")
+    await task.step("mail", lambda name, _: did.append(name), item, number)
+
+
+async def with_helper(task, did, item, count):
+    def check(row):  # It has the name of the function that fails.
+        did.append(row.name)
+
+    await task.step("mail", check, Row(item))
+
+
 async def with_object(task, did, item, count):
     await task.step("mail", lambda row: did.append(row.name), Row(item))
 
@@ -318,7 +351,9 @@ async def with_waitpoint(task, did, item, count):
 
 
 @pytest.mark.parametrize("bad", ["a", "b", "ac", "bc"])
-@pytest.mark.parametrize("mail", [with_count, with_object, with_key, with_waitpoint])
+@pytest.mark.parametrize(
+    "mail", [with_object, with_key, with_waitpoint, with_method, with_closure, with_number, with_helper]
+)
 async def test_each_item_of_a_loop_keeps_its_own_later_calls(ff, sim, did, mail, bad):
     checks = {item: failing(1 + bad.index(item)) for item in bad}
 
@@ -408,8 +443,10 @@ CHECK_ALL = {
         (lambda task, did, item, result: task.call("ship", item), "acb"),
         (lambda task, did, item, result: with_object(task, did, item, 0), "ac"),
         (lambda task, did, item, result: with_key(task, did, item, 0), "ac"),
+        (lambda task, did, item, result: with_method(task, did, item, 0), "ac"),
+        (lambda task, did, item, result: with_number(task, did, item, 0), "ac"),
     ],
-    ids=["item", "result", "child", "object", "key"],
+    ids=["item", "result", "child", "object", "key", "method", "number"],
 )
 async def test_a_loop_over_the_successes_adds_the_new_one_or_is_held_back(
     ff, sim, did, *, how, ship, shipped
@@ -438,3 +475,98 @@ async def test_a_loop_over_the_successes_adds_the_new_one_or_is_held_back(
     run = await ff.submit(order)
     await sim.advance(300)
     assert ("".join(did), await run.state()) == (shipped, "completed" if len(shipped) == 3 else "waiting")
+
+
+def check_failing_once(bad):
+    outage = failing(1)
+
+    def check(item):
+        if item == bad:
+            outage()
+
+    return check
+
+
+async def each_success(task, check, items, act):
+    failures = []
+    for item in items:
+        try:
+            await task.step("check", check, item)
+        except ConnectionError as error:
+            failures.append(error)
+        else:
+            await act(item)
+    if failures:
+        raise failures[0]
+
+
+async def each_success_after_gather(task, check, items, act):
+    results = await task.map(check, list(items), return_exceptions=True)
+    for item, result in zip(items, results, strict=True):
+        if result is None:
+            await act(item)
+    for failure in filter(None, results):
+        raise failure
+
+
+@pytest.mark.parametrize("items", ["ab", "abc"])
+@pytest.mark.parametrize("loop", [each_success, each_success_after_gather])
+async def test_an_answer_never_moves_to_another_item(ff, sim, did, loop, items):
+    check, asked = check_failing_once("a"), []
+
+    @ff.handler(retries=1, version=1)
+    async def pay(task: Task):
+        async def release(item):
+            asked.append(item)
+            if (await task.wait_for_approval(question="Release this payment?")).approved:
+                await task.step("release", did.append, item)
+
+        await loop(task, check, items, release)
+
+    run = await ff.submit(pay)
+    for _ in range(4):
+        await sim.advance(60)
+        if await run.state() == "suspended":
+            await (run.refuse if asked[-1] == "b" else run.approve)(by="ops")
+    if loop is each_success:
+        assert (sorted(did), await run.state()) == (sorted(set(items) - {"b"}), "completed")
+    else:
+        assert (did, await run.state()) == (list(items[2:]), "waiting")
+
+
+async def test_a_running_total_that_the_retry_changes_holds_the_run_back(ff, sim, did):
+    check = check_failing_once("a")
+
+    @ff.handler(retries=1, version=1)
+    async def add_up(task: Task):
+        seen = []
+
+        async def save(item):
+            seen.append(item)
+            await with_count(task, did, item, len(seen))
+
+        await each_success(task, check, "abc", save)
+
+    run = await ff.submit(add_up)
+    await sim.advance(300)
+    assert (did, await run.state()) == (list("bca"), "waiting")
+
+
+@pytest.mark.parametrize(("wrap", "sent"), [(str, "bca"), (Row, "bc")])
+async def test_a_map_over_the_successes_repeats_none(ff, sim, did, wrap, sent):
+    check = check_failing_once("a")
+
+    def send(client, item):
+        did.append(getattr(item, "name", item))
+
+    @ff.handler(retries=1, version=1)
+    async def order(task: Task):
+        results = await task.map(check, list("abc"), return_exceptions=True)
+        done = [wrap(item) for item, result in zip("abc", results, strict=True) if result is None]
+        await task.map(functools.partial(send, object()), done)
+        for failure in filter(None, results):
+            raise failure
+
+    run = await ff.submit(order)
+    await sim.advance(300)
+    assert ("".join(did), await run.state()) == (sent, "completed" if len(sent) == 3 else "waiting")

@@ -41,6 +41,7 @@ from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import Invoke, run_step
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
@@ -109,7 +110,9 @@ class ApprovalWait:
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
         name, asked = plain_text(name), (terms.of, quorum, question, call and call.data)
-        self._first = runtime.journal.next_key(name, fingerprint=digest_of, arguments=asked, may_repeat=True)
+        self._first = runtime.journal.next_key(
+            name, fingerprint=digest_of, arguments=asked, repetition=Repetition.ASKS_AGAIN
+        )
         self._name, self._terms, self._call = name, terms, call
         self._schema = schema if call is None else call.answer_schema(schema)
         # The arguments are recorded as a choice, so that other arguments make another question.

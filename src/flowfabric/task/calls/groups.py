@@ -32,6 +32,7 @@ from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.steps import Invoke, run_step
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure
+from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.failures import Failure
 from flowfabric.task.journal.fingerprints import fingerprint_of_branches, fingerprint_of_step
 from flowfabric.util import arguments
@@ -122,7 +123,9 @@ async def map_items(
     items = in_order(items, "items")
     whole = functools.partial(function, items)
     # A map with other items is a new one, whose steps still take the records of equal items.
-    journal_key = journal.next_key("map", fingerprint=fingerprint_of_step, arguments=whole, may_repeat=True)
+    journal_key = journal.next_key(
+        "map", fingerprint=fingerprint_of_step, arguments=whole, repetition=Repetition.HARMLESS
+    )
     group = Group(runtime, [functools.partial(step, item) for item in items], journal_key, concurrency)
     async with journal.call(journal_key) as map_call:
         map_call.step = whole

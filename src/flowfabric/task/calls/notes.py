@@ -16,6 +16,7 @@ from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.merge_patch import patch_document
 from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import is_inside_step
+from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.util.arguments import refusal, require
 
@@ -76,7 +77,7 @@ async def _write_once(
             alike="from threads",
             fingerprint=digest_of,
             arguments=values,
-            may_repeat=True,
+            repetition=Repetition.HARMLESS,
         )
     async with (
         journal.unjournalled(method)

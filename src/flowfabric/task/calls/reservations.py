@@ -33,6 +33,7 @@ from flowfabric.core.roles import Role, enclosing_calls
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step
 from flowfabric.task.journal.entries import attachment_key, label_of
+from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.step_values import step_bytes
@@ -141,7 +142,7 @@ class ReserveBlock:
             alike=str(sorted(self._amounts.items())),
             fingerprint=digest_of,
             arguments=self._amounts,
-            may_repeat=True,
+            repetition=Repetition.HARMLESS,
         )
         self._changes = journal.count(self._journal_key, Role.RESERVATION_STATE)
         changes = (attachment_key(self._journal_key, Role.RESERVATION_STATE, n) for n in range(self._changes))

@@ -41,6 +41,7 @@ from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
@@ -86,7 +87,9 @@ async def wait_for_signal(
     """Implement ``Task.wait_for_signal``."""
     journal, name = runtime.journal, plain_text(name)
     published_id = "" if waitpoint is None else waitpoint.waitpoint_id
-    first = journal.next_key(name, fingerprint=digest_of, arguments=published_id, may_repeat=True)
+    first = journal.next_key(
+        name, fingerprint=digest_of, arguments=published_id, repetition=Repetition.ASKS_AGAIN
+    )
     question = None if prompt is None else Question(runtime, first, prompt, published_id)
 
     def binding_at(journal_key: JournalKey, schema: str = "") -> tuple[Binding, str]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.roles import Role
+from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.waits import Wait
 
@@ -19,7 +20,11 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
     # A sleep that is a branch of a race belongs to that race, whatever its duration is now.
     fingerprint = None if journal.branch().is_member else digest_of
     journal_key = journal.next_key(
-        name, alike=f"{duration_ms} ms", fingerprint=fingerprint, arguments=[duration_ms], may_repeat=True
+        name,
+        alike=f"{duration_ms} ms",
+        fingerprint=fingerprint,
+        arguments=[duration_ms],
+        repetition=Repetition.HARMLESS,
     )
     async with journal.call(journal_key) as call:
         entry = journal.find(journal_key, Role.SLEEP)

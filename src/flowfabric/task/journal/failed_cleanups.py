@@ -6,11 +6,13 @@ and calls of that name skip its number unless they take it:
 
 - A call with the same function and arguments takes it, wherever that call comes. So does a call with any
   arguments, if the retry has failed at the same point.
-- A record from after a caught failure also has a place. If its arguments do not identify it, only a call at
-  that place takes it.
+- A record from after a caught failure also has a place. If its arguments do not identify it, or it follows
+  an item of a loop that has succeeded, only a call at that place takes it.
 - A call there with other arguments is a new one if it comes from another line, or differs only in taking
   an argument or the result of a call that had failed. Otherwise it may be the same call, and the execution
   is held back.
+- Equal calls at one place may each belong to another item. If the retry makes one more of them, or a new
+  call that may depend on their results, the execution is held back too.
 
 A branch that a reaction has started has used up a number too, so such numbers do not count as part of the
 name. The same rules apply to the tries of a step.
@@ -19,7 +21,8 @@ name. The same rules apply to the tries of a step.
 from __future__ import annotations
 
 import re
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -39,18 +42,29 @@ VALUES_MAX: Final = 16
 _NUMBER: Final = re.compile(r"(?<=[/\[])\d+")
 
 
+class Repetition(Enum):
+    """What it means if a retry makes a call once more."""
+
+    HARMFUL = auto()
+    ASKS_AGAIN = auto()
+    """The call has no effect, but its answer may belong to one item of a loop."""
+    HARMLESS = auto()
+
+
 class Place(msgspec.Struct, frozen=True, array_like=True):
     """Where a call came after a caught failure. The failed function's calls divide a loop into items.
 
     Attributes:
         after: the key of the latest such call before it, if its branch made any.
         until: the key of the next one, if there was one.
+        is_certain: whether the call at ``after`` has succeeded, so that a retry comes to this place.
         is_routine: whether the handler makes this call for each item that has succeeded.
         release: the code for which the call's ``site`` is valid.
     """
 
     after: JournalKey | None
     until: JournalKey | None
+    is_certain: bool
     is_routine: bool
     release: str
 
@@ -105,8 +119,15 @@ class FailedCleanups:
         self._taken: dict[str, set[int]] = defaultdict(set)
         self._retried_values: set[int] = set()
         """The digests of the arguments and results of the failed calls that this run has made again."""
-        self._assumed: dict[tuple[str, int], CleanupCall] = {}
-        """By name and function, the latest record that was taken for its position outside a loop's item."""
+        self._assumed: dict[tuple[str, int], dict[int, CleanupCall]] = defaultdict(dict)
+        """The records that were taken for their position alone, by unnumbered name and function.
+
+        Each fingerprint has its latest record, and the latest of all comes last.
+        """
+        self._counts: Counter[object] = Counter()
+        """The numbers of marked calls, by unnumbered name and function, and by these and the fingerprint."""
+        self._most_alike = 0
+        """The greatest number of equal marked calls, among those in ``_assumed``."""
         for marker in markers:
             self.add(journal.value_of(marker, CleanupCall))
 
@@ -114,13 +135,15 @@ class FailedCleanups:
         """Return whether a call with this name may have to take or skip a marked record."""
         return name in self.marked or (bool(self._in_branches) and _unnumbered(name) in self._in_branches)
 
-    def choose(self, call: CleanupCall, *, is_reacting: bool, may_repeat: bool) -> tuple[JournalKey, int]:
+    def choose(
+        self, call: CleanupCall, *, is_reacting: bool, repetition: Repetition
+    ) -> tuple[JournalKey, int]:
         """Return the journal key for a call, and its name's new count of used ordinals.
 
         Args:
             call: the call. Its ordinal is the number of its name's ordinals that were used or skipped.
             is_reacting: whether an exception is passing.
-            may_repeat: whether making the call once more does no harm, as with a note.
+            repetition: what it means to make the call once more.
 
         Raises:
             HeldBackInterrupt: it is unknown whether a marked record belongs to the call.
@@ -135,30 +158,29 @@ class FailedCleanups:
         )
         for key in (*keys, call.point):
             if (ordinal := next(self._offered(name, key), count)) < count:
-                return self._take(name, ordinal), count
+                return self._take(self.marked[name][ordinal], repetition), count
 
         doubtful: list[CleanupCall] = []
         for one in (self.marked[name][ordinal] for ordinal in self._offered(name, "placed")):
             if one.ordinal < count and one.function == call.function and self._is_at(one):
                 if one.fingerprint == call.fingerprint:
-                    return self._assume(one), count
+                    return self._take(one, repetition), count
                 doubtful += [one] if self._may_be_same(one, call) else []
         if (name, count) in journal.recorded:
             return (name, count), count + 1
         if (other := self._in_other_branch(call)) is not None:
             # The call's own number stays free, so that a re-run chooses the same.
-            return self._take(other.name, other.ordinal), count + 1
-        if doubtful and not may_repeat and (_is_routine(doubtful[0]) or journal.repeats_failures):
-            return self._take(name, doubtful[0].ordinal), count
-        # If a loop has one more call that looks like the others, any of them may be the new one.
-        last = self._assumed.get((name, call.function))
-        is_extra = last is not None and last.site == call.site and self._is_at(last)
-        if (doubtful or is_extra) and not (may_repeat or journal.repeats_failures):
+            return self._take(other, repetition), count + 1
+        is_doubtful = bool(doubtful) and repetition is Repetition.HARMFUL
+        if journal.repeats_failures:
+            if is_doubtful:
+                return self._take(doubtful[0], repetition), count
+        elif is_doubtful or self._is_extra(call):
             journal.leased.hold_back(
                 f"an earlier attempt went on after a failure and made the call "
                 f"{shown_parts(journal.full_names.get(name, name))[1]!r}. The failure has gone, and it is "
                 "unknown whether this use of the name is that call again. Give each use plain arguments "
-                "that stay the same, or a name of its own if it must run again"
+                "that name its item and stay the same, or a name of its own if it must run again"
             )
         return (name, count), count + 1
 
@@ -171,6 +193,7 @@ class FailedCleanups:
         """Add a marked call."""
         self.marked.setdefault(call.name, {})[call.ordinal] = call
         self._offers.pop(call.name, None)
+        self._counts.update((_kind(call), (_kind(call), call.fingerprint)))
         if split(call.name)[0] != call.path:
             calls = self._in_branches.setdefault(_unnumbered(call.name), {})
             calls.setdefault((call.fingerprint, call.function), []).append(call)
@@ -179,14 +202,17 @@ class FailedCleanups:
         """Offer a name's records again, to the next try of a step."""
         self._taken.pop(name, None)
         self._offers.pop(name, None)
-        self._assumed = {key: call for key, call in self._assumed.items() if call.name != name}
+        for kind in [kind for kind in self._assumed if kind[0] == _unnumbered(name)]:
+            del self._assumed[kind]
+        if not self._assumed:
+            self._most_alike = 0
 
     def _offered(self, name: str, key: object) -> Iterator[int]:
         """Return, in order, the ordinals under a key of ``_offers`` that no call has taken."""
         if name not in self._offers:
             offers = self._offers[name] = defaultdict(deque)
             for ordinal, call in sorted(self.marked.get(name, {}).items()):
-                identity = (call.fingerprint, call.function) if call.is_exact or call.place is None else None
+                identity = (call.fingerprint, call.function) if _may_move(call) else None
                 for own in filter(None, (identity, call.point, "placed" if call.place else "cleanup")):
                     offers[own].append(ordinal)
         ordinals, taken = self._offers[name].get(key, deque()), self._taken[name]
@@ -199,12 +225,13 @@ class FailedCleanups:
         calls = self._in_branches.get(_unnumbered(call.name), {}) if self._in_branches else {}
         for one in calls.get((call.fingerprint, call.function), ()):
             is_free = one.name != call.name and one.ordinal not in self._taken[one.name]
-            if one.place is None:
-                is_same = bool(call.fingerprint)
-            else:
-                is_same = one.is_exact or (one.place.is_routine and self._is_at(one))
-            if is_free and is_same and call.name.startswith(one.path):
-                return one
+            if is_free and call.name.startswith(one.path):
+                if one.place is None:
+                    is_same = bool(call.fingerprint)
+                else:
+                    is_same = _may_move(one) or self._is_at(one)
+                if is_same:
+                    return one
         return None
 
     def _may_be_same(self, marked: CleanupCall, call: CleanupCall) -> bool:
@@ -212,16 +239,26 @@ class FailedCleanups:
         assert marked.place is not None
         if marked.site != call.site and marked.place.release == self._release:
             return False
-        if self._assumed or not len(marked.values) == len(call.values) < VALUES_MAX:
-            return True
-        changed = {new for old, new in zip(marked.values, call.values, strict=True) if old != new}
-        return not (changed and changed <= self._retried_values)
+        # A call that is made for each item has at least as many records as this one.
+        may_have_wrong_result = self._most_alike >= self._counts[_kind(marked)]
+        return marked.place.is_routine or may_have_wrong_result or not self._is_for_retried(marked, call)
 
-    def _assume(self, marked: CleanupCall) -> JournalKey:
-        """Take a record that only its place and position identify."""
-        if not _is_routine(marked):
-            self._assumed[marked.name, marked.function] = marked
-        return self._take(marked.name, marked.ordinal)
+    def _is_extra(self, call: CleanupCall) -> bool:
+        """Return whether a loop makes one more call like the recorded ones, so that any may be the new one."""
+        if not (assumed := self._assumed.get(_kind(call))):
+            return False
+        last = assumed.get(call.fingerprint) or next(reversed(assumed.values()))
+        assert last.place is not None
+        if (last.site != call.site and last.place.release == self._release) or not self._is_at(last):
+            return False
+        return last.fingerprint == call.fingerprint or not (last.is_exact or self._is_for_retried(last, call))
+
+    def _is_for_retried(self, marked: CleanupCall, call: CleanupCall) -> bool:
+        """Return whether a call differs from a marked one only in values of calls that had failed."""
+        if not len(marked.values) == len(call.values) < VALUES_MAX:
+            return False
+        changed = {new for old, new in zip(marked.values, call.values, strict=True) if old != new}
+        return bool(changed) and changed <= self._retried_values
 
     def _is_at(self, marked: CleanupCall) -> bool:
         """Return whether this run is at the place of a marked call."""
@@ -236,13 +273,23 @@ class FailedCleanups:
             return ordinal in self._taken[name]
         return ordinal < self._ordinals.get(name, 0)
 
-    def _take(self, name: str, ordinal: int) -> JournalKey:
-        self._taken[name].add(ordinal)
-        return name, ordinal
+    def _take(self, marked: CleanupCall, repetition: Repetition) -> JournalKey:
+        self._taken[marked.name].add(marked.ordinal)
+        if not (marked.place is None or marked.place.is_routine or repetition is Repetition.HARMLESS):
+            kind = _kind(marked)
+            self._assumed[kind].pop(marked.fingerprint, None)
+            self._assumed[kind][marked.fingerprint] = marked
+            self._most_alike = max(self._most_alike, self._counts[kind, marked.fingerprint])
+        return marked.name, marked.ordinal
 
 
-def _is_routine(marked: CleanupCall) -> bool:
-    return marked.place is not None and marked.place.is_routine
+def _may_move(marked: CleanupCall) -> bool:
+    """Return whether an equal call takes a record wherever that call comes."""
+    return marked.place is None or (marked.is_exact and not marked.place.is_certain)
+
+
+def _kind(call: CleanupCall) -> tuple[str, int]:
+    return _unnumbered(call.name), call.function
 
 
 def _unnumbered(name: str) -> str:

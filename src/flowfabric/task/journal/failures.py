@@ -51,6 +51,7 @@ class Failure:
         position: the call's position in the event order. If the call is not stored in that order, this is the
             position that it would have.
         function: the digest of a step's function, or 0 for any other call.
+        site: the digest of the lines of the handler's code that have awaited a step.
         witnesses: the call's branch, and those of its ancestors that were only waiting for it.
     """
 
@@ -68,6 +69,7 @@ class Failure:
     key: str = ""
     position: int = 0
     function: int = 0
+    site: int = 0
     witnesses: Sequence[Branch] = ()
     tick: int = field(default_factory=next_tick)
 

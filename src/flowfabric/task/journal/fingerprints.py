@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
 from pathlib import PurePath
-from types import FunctionType, MethodType
+from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -27,6 +27,9 @@ _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
 _ORDER_BITS: Final = 24
 _ITEMS_MAX: Final = 100
 _DEPTH_MAX: Final = 2
+_LARGE_BYTES: Final = 16_384
+_LARGE_VALUES_MAX: Final = 256
+_large_digests: Final[dict[bytes, int]] = {}
 
 
 def _plain(value: Any) -> Any:
@@ -44,6 +47,7 @@ def _only_plain(value: Any) -> Any:
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic").encode
+_encode_unsorted: Final = msgspec.msgpack.Encoder(enc_hook=_plain).encode
 _encode_plain: Final = msgspec.msgpack.Encoder(enc_hook=_only_plain).encode
 
 
@@ -68,15 +72,27 @@ def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
     """Return the fingerprint by which a retry recognises a step. It covers names and whole collections."""
     if not (function.args or function.keywords):
         return fingerprint_of(name, function)[0]
-    return digest_of(name, [*map(_text, function.args), {k: _text(v) for k, v in function.keywords.items()}])
+    keywords = {key: value_digest(value) for key, value in function.keywords.items()}
+    return digest_of(name, [*map(value_digest, function.args), keywords])
 
 
 def has_plain_arguments(function: functools.partial[Any]) -> bool:
-    """Return whether a step has arguments, and ``fingerprint_of_step`` tells all their values apart."""
-    arguments = [one for one in (*function.args, *function.keywords.values()) if not callable(one)]
+    """Return whether a step has arguments, and ``fingerprint_of_step`` covers all that it is given."""
+    given = values_of(function)
+    if any(map(_binds_values, (function.func, *filter(callable, given)))):
+        return False
+    arguments = [one for one in given if not callable(one)]
     with suppress(Exception):  # encoding fails for other objects, cycles and huge integers
         return bool(arguments and _encode_plain([*map(_text, arguments)]))
     return False
+
+
+def _binds_values(function: Any) -> bool:
+    """Return whether a callable may carry data, as a method carries its object."""
+    if isinstance(function, FunctionType):
+        return bool(function.__closure__ or (function.__defaults__ and "<" in function.__qualname__))
+    owner = getattr(function, "__self__", function)
+    return not isinstance(owner, (type, ModuleType))
 
 
 def values_of(arguments: Any) -> Sequence[Any]:
@@ -88,7 +104,19 @@ def values_of(arguments: Any) -> Sequence[Any]:
 
 def value_digest(value: Any) -> int:
     """Return the digest of a single argument or result."""
-    return digest_of("value", [_text(value)])
+    try:
+        data = _encode_unsorted(_text(value))
+    except Exception:  # noqa: BLE001 - as in digest_of
+        return 0
+    if len(data) < _LARGE_BYTES:
+        return digest_of("value", [_text(value)])
+    # Sorting a large dict takes far longer than encoding it, and a loop passes it to each of its steps.
+    key = hashlib.sha256(data).digest()
+    if (digest := _large_digests.get(key)) is None:
+        if len(_large_digests) >= _LARGE_VALUES_MAX:
+            _large_digests.clear()
+        digest = _large_digests[key] = digest_of("value", [value])
+    return digest
 
 
 def _text(value: Any) -> Any:

@@ -39,7 +39,7 @@ from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.corrections import Correction
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
-from flowfabric.task.journal.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups
+from flowfabric.task.journal.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups, Repetition
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
 from flowfabric.task.journal.fingerprints import function_digest, has_plain_arguments, value_digest, values_of
 from flowfabric.task.journal.gate_log import GateLog
@@ -173,7 +173,7 @@ class Journal(Entries):
         alike: str = "",
         fingerprint: Callable[[str, Any], int] | None = None,
         arguments: Any = None,
-        may_repeat: bool = False,
+        repetition: Repetition = Repetition.HARMFUL,
     ) -> JournalKey:
         """Allocate the journal key for the next use of a name in the calling branch.
 
@@ -185,7 +185,7 @@ class Journal(Entries):
             fingerprint: the function that hashes the call's journal name and arguments, unless the name alone
                 says what the call does. It is needed only after a failure; see ``failed_cleanups``.
             arguments: the arguments to hash, or a step's function with its arguments.
-            may_repeat: whether the call does no harm if a retry makes it once more.
+            repetition: what it means if a retry makes the call once more.
 
         Raises:
             HeldBackInterrupt: it is unknown whether a failed attempt has made this call already.
@@ -227,7 +227,7 @@ class Journal(Entries):
             if error is not None or self._origins or self.cleanups is not None:
                 hashed = partial(fingerprint, stored, arguments)
                 journal_key, count = self._key_after_failure(
-                    journal_key, hashed, arguments, branch, error, may_repeat=may_repeat
+                    journal_key, hashed, arguments, branch, error, repetition=repetition
                 )
         self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
@@ -248,7 +248,7 @@ class Journal(Entries):
         branch: Branch,
         error: BaseException | None,
         *,
-        may_repeat: bool,
+        repetition: Repetition,
     ) -> tuple[JournalKey, int]:
         """Return a call's key and its name's new count, once this attempt or an earlier one has failed."""
         log, count = None if branch.gate is None else self.logs.get(branch.gate), journal_key[1] + 1
@@ -277,7 +277,7 @@ class Journal(Entries):
         )
         if self.cleanups is not None:
             journal_key, count = self.cleanups.choose(
-                call, is_reacting=error is not None, may_repeat=may_repeat
+                call, is_reacting=error is not None, repetition=repetition
             )
             self.cleanups.note_values(journal_key, values_of(arguments))
         if may_react and self.claim.journal_format >= FORMAT_4:
@@ -600,6 +600,8 @@ class JournalCall(Call):
         self.error = error
         if self._stored_at is not None and not self.is_cancelled:
             self.fails_with(error)
+        if self.failure is not None and self.step is not None:
+            self.failure.site = call_site(self.branch)
         return True
 
     def _note_unwinding(self, error: BaseException) -> None:

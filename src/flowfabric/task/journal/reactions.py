@@ -93,7 +93,7 @@ def _placed(
         (failure.journal_key if failed_path == path else None, [])
     ]
     for call in calls:
-        if _kind(call) not in (failure.function, failed_name):
+        if not _is_next_item(call, failure, failed_name):
             items[-1][1].append(call)
         elif split(call.name)[0] == path:
             items.append(((call.name, call.ordinal), []))
@@ -101,9 +101,19 @@ def _placed(
     usual = {_kind(call) for _, own in items[:-1] for call in own}
     for index, (after, own) in enumerate(items, 1):
         until = items[index][0] if index < len(items) else None
-        is_item = index > 1 and after not in retried and retried.isdisjoint((c.name, c.ordinal) for c in own)
+        is_certain = index > 1 and after not in retried
+        is_item = is_certain and retried.isdisjoint((c.name, c.ordinal) for c in own)
         for call in own:
-            yield replace(call, place=Place(after, until, is_item and _kind(call) in usual, release))
+            place = Place(after, until, is_certain, is_item and _kind(call) in usual, release)
+            yield replace(call, place=place)
+
+
+def _is_next_item(call: CleanupCall, failure: Failure, failed_name: str) -> bool:
+    """Return whether a call is the failed one for another item. A step's name may include its item."""
+    has_name = split(call.name)[1] == failed_name
+    if not call.function:
+        return has_name
+    return call.function == failure.function and (has_name or call.site == failure.site)
 
 
 def _kind(call: CleanupCall) -> int | str:
