@@ -1,6 +1,7 @@
 """The usage that budgets count, compared with a ledger of the real payments."""
 
 import asyncio
+import threading
 from contextlib import suppress
 from datetime import timedelta
 
@@ -512,3 +513,28 @@ async def test_the_step_that_pauses_a_run_does_not_keep_its_question_from_being_
     await run.approve(by="ada")
     await sim.settle()
     assert (len(mails), paid, await run.state()) == (1, [60], "rate_limited")
+
+
+async def test_a_timed_out_thread_counts_its_usage_while_the_run_is_suspended(tmp_path):
+    ff, answered, reported = FlowFabric(f"sqlite:///{tmp_path}/runs.db"), threading.Event(), threading.Event()
+
+    def ask(task):
+        answered.wait(30)
+        try:
+            task.report_usage(tokens=7)
+        finally:
+            reported.set()
+
+    @ff.handler
+    def chat(task: SyncTask):
+        with suppress(TimeoutError):
+            task.with_options(timeout=0.05).step("ask", ask, task)
+        task.wait_for_signal("go")
+
+    async with ff, ff.worker():
+        run = await ff.submit(chat, tags={"team": "a"})
+        while await run.state() != "suspended":
+            await asyncio.sleep(0.02)
+        answered.set()
+        await asyncio.to_thread(reported.wait, 30)
+        assert await ff.runs().cost(by="team") == {"a": {"tokens": 7}}

@@ -25,7 +25,7 @@ from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs, RecordCostResult
 from flowfabric.core.roles import Role
-from flowfabric.reruns.branches import current_tries, is_inside_step
+from flowfabric.reruns.branches import current_cancel_scopes, current_tries, is_inside_step
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
@@ -63,8 +63,11 @@ async def report_usage(
 def _is_last_chance(runtime: Runtime, journal_key: tuple[str, int]) -> bool:
     """Return whether an interrupted report is about spending that no other run is sure to report."""
     journal, lease = runtime.journal, runtime.leased.lease
-    if lease.stop_reason is Stop.CRASH or lease.phase is Phase.SUSPENDED or journal.compensations.replaying():
+    if lease.stop_reason is Stop.CRASH or journal.compensations.replaying():
         return False
+    if lease.phase is Phase.SUSPENDED:
+        # The thread of a try that was given up goes on, and no re-run comes back to that try.
+        return is_inside_step() and any(scope.is_stopped for scope in current_cancel_scopes())
     if is_inside_step():
         return True
     marker = attachment_key(journal_key, Role.USAGE_CHARGED, 0)

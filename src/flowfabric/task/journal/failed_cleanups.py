@@ -225,13 +225,9 @@ class FailedCleanups:
         calls = self._in_branches.get(_unnumbered(call.name), {}) if self._in_branches else {}
         for one in calls.get((call.fingerprint, call.function), ()):
             is_free = one.name != call.name and one.ordinal not in self._taken[one.name]
-            if is_free and call.name.startswith(one.path):
-                if one.place is None:
-                    is_same = bool(call.fingerprint)
-                else:
-                    is_same = _may_move(one) or self._is_at(one)
-                if is_same:
-                    return one
+            is_same = bool(call.fingerprint) if one.place is None else _may_move(one) or self._is_at(one)
+            if is_free and is_same and call.name.startswith(one.path):
+                return one
         return None
 
     def _may_be_same(self, marked: CleanupCall, call: CleanupCall) -> bool:
@@ -244,7 +240,7 @@ class FailedCleanups:
         return marked.place.is_routine or may_have_wrong_result or not self._is_for_retried(marked, call)
 
     def _is_extra(self, call: CleanupCall) -> bool:
-        """Return whether a loop makes one more call like the recorded ones, so that any may be the new one."""
+        """Return whether a loop makes one more call like the recorded ones. Any of them may be new."""
         if not (assumed := self._assumed.get(_kind(call))):
             return False
         last = assumed.get(call.fingerprint) or next(reversed(assumed.values()))
