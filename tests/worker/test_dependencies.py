@@ -183,6 +183,26 @@ async def test_an_override_takes_the_place_of_a_provider_and_may_wrap_it(ff, sim
     assert await (await ff.submit(greet)).result() == "HELLO"
 
 
+async def test_a_provider_sees_a_task_group_s_failure_but_not_its_suspension(ff, sim):
+    log = []
+    a = logged(log, "a")
+
+    @ff.handler
+    async def work(task: Task, _=Depends(a)):
+        async with asyncio.TaskGroup() as outer, asyncio.TaskGroup() as inner:
+            outer.create_task(task.wait_for_signal("one"))
+            inner.create_task(task.wait_for_signal("two"))
+            await task.sleep(60)
+            raise KeyError
+
+    run = await ff.submit(work)
+    await sim.settle()
+    assert log == ["open a", "close a"]
+    with pytest.raises(RunFailed, match="KeyError"):
+        await run.result()
+    assert log[2:] == ["open a", "a sees ExceptionGroup"]
+
+
 def test_an_invalid_dependency_is_refused_where_it_is_declared():
     with pytest.raises(TypeError, match="same scope"):
         Depends(lambda word=Depends(greeting): word, scope="worker")

@@ -180,7 +180,7 @@ class _Scope(AsyncExitStack):
             If the handler failed, its exception is thrown into the provider's generator. The generator can
             then roll back, but it cannot suppress the exception.
             """
-            if isinstance(exc_info[1], ExecutionSuspendedInterrupt):
+            if _is_suspension(exc_info[1]):
                 exc_info = (None, None, None)
             if is_async:
                 await manager.__aexit__(*exc_info)
@@ -192,3 +192,10 @@ class _Scope(AsyncExitStack):
 
     async def _call(self, function: Provider) -> Any:
         return function() if self._thread is None else await self._thread.run(function)
+
+
+def _is_suspension(error: BaseException | None) -> bool:
+    """Return whether an exception only signals a suspension. A task group wraps that signal in a group."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_suspension, error.exceptions))
+    return isinstance(error, ExecutionSuspendedInterrupt)
