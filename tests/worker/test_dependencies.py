@@ -3,8 +3,9 @@
 import asyncio
 import sqlite3
 import threading
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Annotated
 
 import pytest
@@ -201,6 +202,43 @@ async def test_a_provider_sees_a_task_group_s_failure_but_not_its_suspension(ff,
     with pytest.raises(RunFailed, match="KeyError"):
         await run.result()
     assert log[2:] == ["open a", "a sees ExceptionGroup"]
+
+
+async def test_a_context_manager_function_is_opened_through_a_partial_or_an_object(ff, sim):
+    closed = []
+
+    @asynccontextmanager
+    async def database(name):
+        yield name
+        closed.append(name)
+
+    class Cache:
+        @contextmanager
+        def __call__(self, name="cache"):
+            yield name
+            closed.append(name)
+
+    orders, cache, pages = partial(database, "orders"), Cache(), partial(Cache(), "pages")
+
+    @ff.handler
+    async def use(a=Depends(orders), b=Depends(cache), c=Depends(pages)):
+        return [a, b, c]
+
+    assert await (await ff.submit(use)).result() == ["orders", "cache", "pages"]
+    assert closed == ["pages", "cache", "orders"]
+
+
+async def test_the_result_of_any_other_partial_is_passed_as_it_is(ff, sim):
+    def numbers(count):
+        yield from range(count)
+
+    listed, manager = partial(wraps(numbers)(lambda count: list(numbers(count))), 2), partial(nullcontext, 1)
+
+    @ff.handler
+    async def use(a=Depends(listed), b=Depends(manager)):
+        return [a, type(b).__name__]
+
+    assert await (await ff.submit(use)).result() == [[0, 1], "nullcontext"]
 
 
 def test_an_invalid_dependency_is_refused_where_it_is_declared():

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.handlers.dependencies import Dependency, Provider
+from flowfabric.handlers.signatures import underlying_function
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
 from flowfabric.task.provider_task import ProviderTask
 
@@ -164,12 +165,14 @@ class _Scope(AsyncExitStack):
         result = await self._call(partial(provider, *args, **kwargs))
         if inspect.iscoroutine(result):
             return await result
-        manager, inner = result, inspect.unwrap(provider)
+        manager = result
         if inspect.isasyncgen(result):
             manager = asynccontextmanager(lambda: result)()
         elif inspect.isgenerator(result):
             manager = contextmanager(lambda: result)()
-        elif not (inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner)):
+        elif not (
+            _wraps_generator(provider) and (hasattr(result, "__aenter__") or hasattr(result, "__enter__"))
+        ):
             return result
         is_async = hasattr(manager, "__aenter__")
         value = await (manager.__aenter__() if is_async else self._call(manager.__enter__))
@@ -192,6 +195,12 @@ class _Scope(AsyncExitStack):
 
     async def _call(self, function: Provider) -> Any:
         return function() if self._thread is None else await self._thread.run(function)
+
+
+def _wraps_generator(provider: Provider) -> bool:
+    """Return whether a provider is a decorated generator function, or a partial or object of one."""
+    functions = map(inspect.unwrap, (provider, underlying_function(provider)))
+    return any(inspect.isasyncgenfunction(one) or inspect.isgeneratorfunction(one) for one in functions)
 
 
 def _is_suspension(error: BaseException | None) -> bool:
