@@ -5,6 +5,7 @@ import sqlite3
 import threading
 from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Annotated
 
@@ -239,6 +240,28 @@ async def test_the_result_of_any_other_partial_is_passed_as_it_is(ff, sim):
         return [a, type(b).__name__]
 
     assert await (await ff.submit(use)).result() == [[0, 1], "nullcontext"]
+
+
+@pytest.mark.parametrize("scope", ["run", "worker"])
+async def test_a_provider_or_an_override_need_not_be_hashable(ff, sim, scope):
+    @dataclass
+    class Counter:
+        count: int
+
+        def __call__(self):
+            self.count += 1
+            return self.count
+
+    counter = Counter(0)
+
+    @ff.handler
+    async def use(
+        a=Depends(counter, scope=scope), b=Depends(counter, scope=scope), c=Depends(greeting, scope=scope)
+    ):
+        return [a, b, c]
+
+    ff.dependency_overrides[greeting] = Counter(10)
+    assert await (await ff.submit(use)).result() == [1, 1, 11]
 
 
 def test_an_invalid_dependency_is_refused_where_it_is_declared():

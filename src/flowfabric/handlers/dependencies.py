@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Literal, TypeAlias
 
 from flowfabric.codec.type_hints import names_in_function, resolve, signature_of
@@ -38,6 +38,7 @@ class Dependency:
     """A provider function, together with its scope and the dependencies of its own parameters.
 
     Attributes:
+        key: what identifies the provider: itself, or its ``id`` if it is not hashable.
         task_parameter: the parameter that gets the task, if there is one.
     """
 
@@ -47,6 +48,11 @@ class Dependency:
         if not callable(provider):
             raise TypeError(f"Depends takes the function itself, not a {type(provider).__name__}")
         self.provider = provider
+        self.key: Hashable = provider
+        try:
+            hash(provider)
+        except TypeError:
+            self.key = id(provider)
         self.scope = scope
         self.name: str = getattr(provider, "__name__", type(provider).__name__)
         self.needs = dependencies_of(provider)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import copy_context
 from functools import partial
@@ -37,7 +37,7 @@ class Providers:
         common: the app's dependencies, which are opened before those of each handler.
     """
 
-    def __init__(self, overrides: Mapping[Provider, Provider], common: Sequence[Dependency] = ()) -> None:
+    def __init__(self, overrides: Mapping[Any, Provider], common: Sequence[Dependency] = ()) -> None:
         self.overrides = overrides
         self.common = {str(position): dependency for position, dependency in enumerate(common)}
         self.context = copy_context()
@@ -47,7 +47,7 @@ class Providers:
         """
         self.closed = 0
         """The number of times that a worker-scoped dependency has been closed or has failed."""
-        self._values: dict[Provider, asyncio.Future[Any]] = {}
+        self._values: dict[Hashable, asyncio.Future[Any]] = {}
         self._keepers: dict[asyncio.Task[None], asyncio.Event | None] = {}
         """The asyncio tasks that own the worker-scoped dependencies, in the order of opening.
 
@@ -72,9 +72,9 @@ class Providers:
 
         If the provider fails, all waiting callers get its error, and the next call tries again.
         """
-        value = self._values.get(dependency.provider)
+        value = self._values.get(dependency.key)
         if value is None:
-            value = self._values[dependency.provider] = asyncio.get_running_loop().create_future()
+            value = self._values[dependency.key] = asyncio.get_running_loop().create_future()
             keeping = self._keep(dependency, within, value)
             self._keepers[self.context.run(asyncio.create_task, keeping, name="flowfabric provider")] = None
         return await asyncio.shield(value)
@@ -116,7 +116,7 @@ class Providers:
         finally:
             value.cancel()
             self.closed += 1
-            del self._values[dependency.provider]
+            del self._values[dependency.key]
             self._keepers.pop(keeper, None)
 
 
@@ -130,13 +130,13 @@ class _Scope(AsyncExitStack):
         self._claim = claim
         self._providers = providers
         self._thread = thread
-        self._values: dict[Provider, Any] = {}
+        self._values: dict[Hashable, Any] = {}
 
     async def values(self, needs: Mapping[str, Dependency], within: tuple[Provider, ...]) -> dict[str, Any]:
         """Resolve dependencies to keyword arguments. ``within`` is the chain of providers being resolved."""
         values = {}
         for name, requested in needs.items():
-            override = self._providers.overrides.get(requested.provider)
+            override = self._providers.overrides.get(requested.key)
             # An override may depend on the provider that it replaces.
             dependency = (
                 requested if override is None or override in within else Dependency(override, requested.scope)
@@ -146,9 +146,9 @@ class _Scope(AsyncExitStack):
             if dependency.scope == "worker":
                 values[name] = await self._providers.shared(dependency, within)
                 continue
-            if dependency.provider not in self._values:
-                self._values[dependency.provider] = await self.open(dependency, within)
-            values[name] = self._values[dependency.provider]
+            if dependency.key not in self._values:
+                self._values[dependency.key] = await self.open(dependency, within)
+            values[name] = self._values[dependency.key]
         return values
 
     async def open(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
