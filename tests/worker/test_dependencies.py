@@ -264,6 +264,50 @@ async def test_a_provider_or_an_override_need_not_be_hashable(ff, sim, scope):
     assert await (await ff.submit(use)).result() == [1, 1, 11]
 
 
+@pytest.mark.parametrize("is_in_use", [False, True])
+async def test_dependants_of_a_failed_worker_value_are_reopened_and_closed_once_unused(ff, sim, is_in_use):
+    log, losses = [], []
+
+    async def connection():
+        async def heartbeat():
+            await lost.wait()
+            raise OSError("connection lost")
+
+        losses.append(lost := asyncio.Event())
+        async with asyncio.TaskGroup() as group:
+            beat = group.create_task(heartbeat())
+            yield len(losses)
+            beat.cancel()
+
+    def repository(number=Depends(connection, scope="worker")):
+        yield number
+        log.append(f"close repository {number}")
+
+    def service(number=Depends(repository, scope="worker")):
+        yield number
+        log.append(f"close service {number}")
+
+    unrelated, started, go = logged(log, "unrelated"), asyncio.Event(), asyncio.Event()
+
+    @ff.handler
+    async def use(waits: bool, number=Depends(service, scope="worker"), _=Depends(unrelated, scope="worker")):
+        started.set()
+        if waits:
+            await go.wait()
+            log.append("used")
+        return number
+
+    first = await ff.submit(use, is_in_use)
+    await (started.wait() if is_in_use else first.result())
+    losses[0].set()
+    for _ in range(20):
+        await asyncio.sleep(0)
+    go.set()
+    assert await first.result() == 1
+    assert [await (await ff.submit(use, False)).result() for _ in range(2)] == [2, 2]
+    assert log == ["open unrelated", *["used"] * is_in_use, "close service 1", "close repository 1"]
+
+
 def test_an_invalid_dependency_is_refused_where_it_is_declared():
     with pytest.raises(TypeError, match="same scope"):
         Depends(lambda word=Depends(greeting): word, scope="worker")

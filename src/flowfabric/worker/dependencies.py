@@ -8,6 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import copy_context
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,11 +27,25 @@ CLOSE_S: Final = 30.0
 """How long a stopping worker waits for each of its dependencies to close."""
 
 
+@dataclass(eq=False)
+class _Shared:
+    """One opening of a worker-scoped dependency."""
+
+    dependency: Dependency
+    value: asyncio.Future[Any]
+    closing: asyncio.Event = field(default_factory=asyncio.Event)
+    users: set[_Scope] = field(default_factory=set)
+    """The open scopes, of runs and of other worker-scoped dependencies, that have requested the value."""
+
+
 class Providers:
     """The dependencies of one worker.
 
     Each worker-scoped dependency lives in its own asyncio task. It is therefore not cancelled with the
     handler that first requested it, and it is closed by the task that opened it, as task groups require.
+
+    If one ends with an error, it is retired with all that depend on it: the next run opens new ones.
+    A retired dependant stays open until its last user has ended, because it may still work for that user.
 
     Args:
         overrides: replacement providers, keyed by the provider that they replace.
@@ -46,8 +61,8 @@ class Providers:
         It is the worker's context, not that of the handler that first requests the dependency.
         """
         self.closed = 0
-        """The number of times that a worker-scoped dependency has been closed or has failed."""
-        self._values: dict[Hashable, asyncio.Future[Any]] = {}
+        """The number of times that a worker-scoped dependency has been retired."""
+        self._current: dict[Hashable, _Shared] = {}
         self._keepers: dict[asyncio.Task[None], asyncio.Event | None] = {}
         """The asyncio tasks that own the worker-scoped dependencies, in the order of opening.
 
@@ -67,17 +82,21 @@ class Providers:
             await scope.values(self.common, ())
             yield await scope.values(needs, ())
 
-    async def shared(self, dependency: Dependency, within: tuple[Provider, ...]) -> Any:
+    async def shared(self, dependency: Dependency, within: tuple[Provider, ...], user: _Scope) -> Any:
         """Return the value of a worker-scoped dependency, opening it on first use.
 
         If the provider fails, all waiting callers get its error, and the next call tries again.
         """
-        value = self._values.get(dependency.key)
-        if value is None:
-            value = self._values[dependency.key] = asyncio.get_running_loop().create_future()
-            keeping = self._keep(dependency, within, value)
+        shared = self._current.get(dependency.key)
+        if shared is None:
+            value = asyncio.get_running_loop().create_future()
+            shared = self._current[dependency.key] = _Shared(dependency, value)
+            keeping = self._keep(shared, within)
             self._keepers[self.context.run(asyncio.create_task, keeping, name="flowfabric provider")] = None
-        return await asyncio.shield(value)
+        if user not in shared.users:
+            shared.users.add(user)
+            user.callback(self._release, shared, user)
+        return await asyncio.shield(shared.value)
 
     async def close(self) -> None:
         """Close all worker-scoped dependencies, logging any failures."""
@@ -95,19 +114,17 @@ class Providers:
                     CLOSE_S,
                 )
 
-    async def _keep(
-        self, dependency: Dependency, within: tuple[Provider, ...], value: asyncio.Future[Any]
-    ) -> None:
-        keeper = asyncio.current_task()
+    async def _keep(self, shared: _Shared, within: tuple[Provider, ...]) -> None:
+        dependency, value, keeper = shared.dependency, shared.value, asyncio.current_task()
         assert keeper is not None
         try:
             # Yield first, because an eager task factory starts this task before it is added to `_keepers`.
             await asyncio.sleep(0)
-            async with _Scope(self, None) as scope:
+            async with _Scope(self, None, owner=shared) as scope:
                 value.set_result(await scope.open(dependency, within))
                 self._keepers.pop(keeper, None)
-                closing = self._keepers[keeper] = asyncio.Event()
-                await closing.wait()
+                self._keepers[keeper] = shared.closing
+                await shared.closing.wait()
         except (Exception, SystemExit) as error:
             if value.done():
                 log.exception("the dependency %s has ended with an error", dependency.name)
@@ -115,18 +132,39 @@ class Providers:
                 value.set_exception(error)
         finally:
             value.cancel()
-            self.closed += 1
-            del self._values[dependency.key]
+            self._retire(shared)
             self._keepers.pop(keeper, None)
+
+    def _retire(self, shared: _Shared) -> None:
+        """Stop handing out a value and the values that were built on it."""
+        if self._current.get(shared.dependency.key) is not shared:
+            return
+        del self._current[shared.dependency.key]
+        self.closed += 1
+        for user in shared.users:
+            if user.owner is not None:
+                self._retire(user.owner)
+        if not shared.users:
+            shared.closing.set()
+
+    def _release(self, shared: _Shared, user: _Scope) -> None:
+        shared.users.remove(user)
+        if not shared.users and self._current.get(shared.dependency.key) is not shared:
+            shared.closing.set()
 
 
 class _Scope(AsyncExitStack):
-    """A group of dependencies that are opened and closed together."""
+    """The dependencies that are opened and closed together, for a run or for the shared ``owner``."""
 
     def __init__(
-        self, providers: Providers, thread: HandlerThread | None, claim: ClaimedWork | None = None
+        self,
+        providers: Providers,
+        thread: HandlerThread | None,
+        claim: ClaimedWork | None = None,
+        owner: _Shared | None = None,
     ) -> None:
         super().__init__()
+        self.owner = owner
         self._claim = claim
         self._providers = providers
         self._thread = thread
@@ -144,7 +182,7 @@ class _Scope(AsyncExitStack):
             if dependency.provider in within:
                 raise TypeError(f"{dependency.name} depends on itself through dependency_overrides")
             if dependency.scope == "worker":
-                values[name] = await self._providers.shared(dependency, within)
+                values[name] = await self._providers.shared(dependency, within, self)
                 continue
             if dependency.key not in self._values:
                 self._values[dependency.key] = await self.open(dependency, within)
