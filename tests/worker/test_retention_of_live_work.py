@@ -102,3 +102,30 @@ async def test_a_run_is_kept_until_the_handler_that_submitted_it_has_ended(sim, 
         options = {"overlap": "skip", "lock": "a"} if "overlap" in how else {}
         await (await ff.submit(export, 7, idempotency_key="a", **options)).result()
     assert await (await ff.submit(late_waiter, how)).result() == 7
+
+
+@ff.handler
+async def printer(task: Task, how: str) -> int:
+    run = await (task.submit(export, 7, detach=True) if how == "detached" else ff.submit(export, 7))
+    if how != "has paper":
+        await task.wait_for_signal("paper", timeout=60)
+    return len(await run.result())
+
+
+@pytest.mark.parametrize("how", ["submitted", "detached"])
+async def test_a_run_is_kept_for_the_replay_of_its_failed_submitter(sim, how):
+    run = await ff.submit(printer, how)
+    await sim.advance(timedelta(days=29))
+    assert (await run.state(), await ff.runs(kind="export").count()) == ("failed", 1)
+    await run.replay(keep_journal=True)
+    await run.signal("paper")
+    assert await run.result() == 7
+
+
+@pytest.mark.parametrize(
+    ("how", "ending", "days"), [("has paper", "completed", 2), ("submitted", "failed", 31)]
+)
+async def test_a_run_is_not_kept_longer_than_its_ended_submitter(sim, how, ending, days):
+    assert (await (await ff.submit(printer, how)).wait()).public_state == ending
+    await sim.advance(timedelta(days=days))
+    assert await ff.runs().count() == 0

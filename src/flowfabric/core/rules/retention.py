@@ -10,7 +10,8 @@ Invariants:
   data for as long as it is stored. An attached child is never deleted before its parent's deletion has begun;
   a child whose parent is gone is a root.
 - An original is kept as long as the forks that read from it. A detached child, or a run from a journalled
-  submission, is kept until its submitter and the submitter's forks have ended.
+  submission, is kept until its submitter and the submitter's forks have ended. If one of them has not
+  succeeded, a replay may yet read the run, which is then kept for that one's retention period too.
 - An execution is kept while a handler that has lost its lease still keeps its lock.
 - An execution is kept while it has waiters, even after they have been woken, and until its failure hook
   has ended.
@@ -53,6 +54,8 @@ from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.core.work import Trim
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from flowfabric.core.work import Work
 
 FRAMES_PER_STEP: Final = 1_000
@@ -140,9 +143,16 @@ def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
     has_open_fork = any(
         fork and not is_terminal(fork) for fork in work.read_all(Execution, execution.fork_ids)
     )
-    if has_open_fork or _has_open_submitter(work, execution) or has_open_hook(work, execution):
+    if has_open_fork or has_open_hook(work, execution):
         return look_again_at(work.now, args.retention_ms)
-    return max(own_due_at(execution, args), args.tree_due_at or 0)
+    due_at = max(own_due_at(execution, args), args.tree_due_at or 0)
+    for submitter in _submitters(work, execution):
+        if not is_terminal(submitter):
+            return look_again_at(work.now, args.retention_ms)
+        # A time, and not the submitter's removal, so that two executions cannot keep each other for ever.
+        if submitter.outcome is not TerminalOutcome.SUCCESS and submitter.removing_since is None:
+            due_at = max(due_at, own_due_at(submitter, args))
+    return due_at
 
 
 def own_due_at(execution: Execution, args: RemoveExecutionArgs | RemoveFlowArgs) -> int:
@@ -164,20 +174,15 @@ def is_child_of(child: Execution, parent: Execution) -> bool:
     return child.execution_id == child_id(parent.execution_id, parent.created_at, number)
 
 
-def _has_open_submitter(work: Work, execution: Execution) -> bool:
-    """Return whether an unfinished execution may still wait for this one, which is no attached child.
-
-    The possible readers are the executions that submitted it, and their forks.
-    """
+def _submitters(work: Work, execution: Execution) -> Iterator[Execution]:
+    """Yield the executions that have submitted this one, which is no attached child, and their forks."""
     link = execution.parent
     readers = [] if link is None or link.depth else [link.execution_id]
     readers += () if execution.overlap is None else execution.overlap.submitter_ids
     while readers:
         executions = [reader for reader in work.read_all(Execution, readers) if reader is not None]
-        if not all(map(is_terminal, executions)):
-            return True
+        yield from executions
         readers = [fork_id for reader in executions for fork_id in reader.fork_ids]
-    return False
 
 
 def look_again_at(now: int, retention_ms: int) -> int:
