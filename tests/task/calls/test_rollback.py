@@ -446,3 +446,27 @@ async def test_a_compensation_has_the_retries_that_it_was_given(ff, sim, did, op
 
     await (await ff.submit(order)).wait()
     assert len(did) == calls
+
+
+@pytest.mark.parametrize("is_before_try", [False, True])
+async def test_a_compensation_that_only_an_earlier_attempt_reaches_is_reported_with_a_remedy(
+    ff, agency, is_before_try
+):
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        if is_before_try:
+            await task.on_rollback("release", agency.give_back, "hold")
+        try:
+            await task.step("charge", lambda: agency.log[0])
+        except IndexError:
+            await task.step("hold", agency.log.append, "+hold")
+            if not is_before_try:
+                await task.on_rollback("release", agency.give_back, "hold")
+            raise
+        await task.step("ship", sold_out)
+
+    async with simulate(ff):
+        view = await (await ff.submit(order)).wait()
+    assert str(agency) == ("+hold -hold" if is_before_try else "+hold")
+    assert (view.failure_category == "rollback_failed") is not is_before_try
+    assert ("by hand, and move the on_rollback before the try" in view.failure_reason) is not is_before_try

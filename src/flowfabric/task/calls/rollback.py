@@ -58,6 +58,12 @@ The time is limited because the handler may hang at the point where it was origi
 """
 POLL_S: Final = 0.005
 
+MISSING_ADVICE: Final = (
+    ". If the code has changed, restore it and replay the run with its journal. If only an earlier attempt "
+    "reached the on_rollback, as in an except block that the retry did not enter, a replay cannot reach it "
+    "either: undo the step by hand, and move the on_rollback before the try"
+)
+
 
 async def on_rollback(
     runtime: Runtime, name: str, call: functools.partial[Any], options: StepOptions
@@ -177,16 +183,13 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
             )
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
-    failed += [
-        (
-            journal_key[0],
-            LookupError(
-                "the handler did not register this compensation again when it was re-run "
-                f"for the rollback; the re-run ended with {ending}"
-            ),
+    for journal_key in missing:
+        reason = (
+            "the handler did not register this compensation again when it was re-run "
+            f"for the rollback; the re-run ended with {ending}"
         )
-        for journal_key in missing
-    ]
+        advice = MISSING_ADVICE if journal_key == missing[0] else ""
+        failed.append((journal_key[0], LookupError(reason + advice)))
     if unreached:
         doubt = (
             f"it is not run, because it may be the stored compensation {unreached[0][0]!r} under a new name"
