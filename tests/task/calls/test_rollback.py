@@ -470,3 +470,18 @@ async def test_a_compensation_that_only_an_earlier_attempt_reaches_is_reported_w
     assert str(agency) == ("+hold -hold" if is_before_try else "+hold")
     assert (view.failure_category == "rollback_failed") is not is_before_try
     assert ("by hand, and move the on_rollback before the try" in view.failure_reason) is not is_before_try
+
+
+async def test_a_compensation_sees_later_changes_to_its_arguments(ff, agency):
+    @ff.handler
+    async def order(task: Task):
+        created = []
+        await task.on_rollback("all", agency.log.extend, created)
+        for thing in "ab":
+            created.append(await task.step("create", str, thing))
+            await task.on_rollback("so far", agency.log.extend, list(created))
+        await task.step("ship", sold_out)
+
+    async with simulate(ff):
+        await (await ff.submit(order)).wait()
+    assert str(agency) == "a b a a b"
