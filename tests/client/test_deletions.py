@@ -260,3 +260,24 @@ async def test_offloaded_values_go_at_the_following_sweeps(simulating, tmp_path)
             await sim.advance(3_600)
         assert await kept.result() == "kept" * 100
     assert not any(MARKER.encode() in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+
+
+async def test_an_open_submitter_does_not_prevent_a_deletion_and_keeps_a_result_that_it_has_read(ff, sim):
+    @ff.handler
+    async def dispatcher(task: Task) -> list[str]:
+        own = await ff.submit("echo", "own")
+        await own.result()
+        await own.delete()
+        read, unread = [await ff.submit("echo", text, tags={"person": "1"}) for text in ("read", "unread")]
+        results = [await read.result()]
+        await task.wait_for_signal("go")
+        try:
+            return [*results, await unread.result()]
+        except errors.ExecutionNotFound:
+            return [*results, "gone"]
+
+    run = await ff.submit(dispatcher)
+    await sim.settle()
+    assert await ff.runs(tags={"person": "1"}).delete("erasure request") == 2
+    await run.signal("go")
+    assert await run.result() == ["read", "gone"]
