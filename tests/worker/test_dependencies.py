@@ -3,8 +3,10 @@
 import asyncio
 import sqlite3
 import threading
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Annotated
 
 import pytest
@@ -181,6 +183,129 @@ async def test_an_override_takes_the_place_of_a_provider_and_may_wrap_it(ff, sim
 
     ff.dependency_overrides[greeting] = lambda word=Depends(greeting, scope=scope): word.upper()
     assert await (await ff.submit(greet)).result() == "HELLO"
+
+
+async def test_a_provider_sees_a_task_group_s_failure_but_not_its_suspension(ff, sim):
+    log = []
+    a = logged(log, "a")
+
+    @ff.handler
+    async def work(task: Task, _=Depends(a)):
+        async with asyncio.TaskGroup() as outer, asyncio.TaskGroup() as inner:
+            outer.create_task(task.wait_for_signal("one"))
+            inner.create_task(task.wait_for_signal("two"))
+            await task.sleep(60)
+            raise KeyError
+
+    run = await ff.submit(work)
+    await sim.settle()
+    assert log == ["open a", "close a"]
+    with pytest.raises(RunFailed, match="KeyError"):
+        await run.result()
+    assert log[2:] == ["open a", "a sees ExceptionGroup"]
+
+
+async def test_a_context_manager_function_is_opened_through_a_partial_or_an_object(ff, sim):
+    closed = []
+
+    @asynccontextmanager
+    async def database(name):
+        yield name
+        closed.append(name)
+
+    class Cache:
+        @contextmanager
+        def __call__(self, name="cache"):
+            yield name
+            closed.append(name)
+
+    orders, cache, pages = partial(database, "orders"), Cache(), partial(Cache(), "pages")
+
+    @ff.handler
+    async def use(a=Depends(orders), b=Depends(cache), c=Depends(pages)):
+        return [a, b, c]
+
+    assert await (await ff.submit(use)).result() == ["orders", "cache", "pages"]
+    assert closed == ["pages", "cache", "orders"]
+
+
+async def test_the_result_of_any_other_partial_is_passed_as_it_is(ff, sim):
+    def numbers(count):
+        yield from range(count)
+
+    listed, manager = partial(wraps(numbers)(lambda count: list(numbers(count))), 2), partial(nullcontext, 1)
+
+    @ff.handler
+    async def use(a=Depends(listed), b=Depends(manager)):
+        return [a, type(b).__name__]
+
+    assert await (await ff.submit(use)).result() == [[0, 1], "nullcontext"]
+
+
+@pytest.mark.parametrize("scope", ["run", "worker"])
+async def test_a_provider_or_an_override_need_not_be_hashable(ff, sim, scope):
+    @dataclass
+    class Counter:
+        count: int
+
+        def __call__(self):
+            self.count += 1
+            return self.count
+
+    counter = Counter(0)
+
+    @ff.handler
+    async def use(
+        a=Depends(counter, scope=scope), b=Depends(counter, scope=scope), c=Depends(greeting, scope=scope)
+    ):
+        return [a, b, c]
+
+    ff.dependency_overrides[greeting] = Counter(10)
+    assert await (await ff.submit(use)).result() == [1, 1, 11]
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+async def test_dependants_of_a_failed_worker_value_are_reopened_and_closed_once_unused(ff, sim, is_in_use):
+    log, losses = [], []
+
+    async def connection():
+        async def heartbeat():
+            await lost.wait()
+            raise OSError("connection lost")
+
+        losses.append(lost := asyncio.Event())
+        async with asyncio.TaskGroup() as group:
+            beat = group.create_task(heartbeat())
+            yield len(losses)
+            beat.cancel()
+
+    def repository(number=Depends(connection, scope="worker")):
+        yield number
+        log.append(f"close repository {number}")
+
+    def service(number=Depends(repository, scope="worker")):
+        yield number
+        log.append(f"close service {number}")
+
+    unrelated, started, go = logged(log, "unrelated"), asyncio.Event(), asyncio.Event()
+
+    @ff.handler
+    async def use(waits: bool, number=Depends(service, scope="worker"), _=Depends(unrelated, scope="worker")):
+        started.set()
+        if waits:
+            await go.wait()
+            log.append("used")
+        return number
+
+    first = await ff.submit(use, is_in_use)
+    await (started.wait() if is_in_use else first.result())
+    losses[0].set()
+    for _ in range(20):
+        await asyncio.sleep(0)
+    go.set()
+    assert await first.result() == 1
+    assert [await (await ff.submit(use, False)).result() for _ in range(2)] == [2, 2]
+    assert log == ["open unrelated", *["used"] * is_in_use, "close service 1", "close repository 1"]
 
 
 def test_an_invalid_dependency_is_refused_where_it_is_declared():
