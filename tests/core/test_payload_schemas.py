@@ -203,6 +203,15 @@ def test_a_value_that_a_models_field_accepts_passes_and_the_other_fields_are_sti
         ({"type": ["string", "null"], "maxLength": 1}, "ab", "$: expected 0 to 1 characters, got 2"),
         ({"$ref": "#/definitions/a", "definitions": {"a": {"const": 2}}}, 1, "$: expected one of 2"),
         ({"minProperties": 1}, {}, "$: expected at least 1 fields, got 0"),
+        ({"$ref": "#/$defs/A%3CB%3E", "$defs": {"A<B>": {"const": 2}}}, 1, "$: expected one of 2"),
+        ({"$ref": "#/$defs/A%20", "$defs": {"A%20": {"const": 2}}}, 1, "$: expected one of 2"),
+        (
+            {"prefixItems": [{"const": 2}], "items": {"$ref": "#/prefixItems/0"}},
+            [2, 1],
+            "$[1]: expected one of 2",
+        ),
+        ({"anyOf": [False, {"type": "integer", "maximum": 0}]}, 1, "$: expected at most 0"),
+        ({"$ref": "#/$defs/any", "$defs": {"any": True}, "maximum": 0}, 1, "$: expected at most 0"),
         ({"properties": {"a": True, "b": False}}, {"a": 1, "b": 1}, "$.b: no value is allowed"),
     ],
     ids=str,
@@ -225,3 +234,9 @@ async def test_a_wait_warns_of_the_keywords_that_are_not_checked(ff, sim, caplog
     await run.signal("code", {"b": 1})
     assert await run.result() == {"b": 1}
     assert caplog.text.count("schema= does not support format: email, pattern, patternProperties:") == 1
+
+
+def test_a_reference_without_a_target_is_warned_of_and_the_rest_is_still_checked(caplog):
+    schema = stated_schema({"properties": {"a": {"$ref": "#/$defs/gone"}, "b": {"maximum": 0}}})
+    assert payload_misfit(schema, b'{"a":1,"b":1}', "json") == "$.b: expected at most 0"
+    assert "schema= does not support $ref: #/$defs/gone" in caplog.text

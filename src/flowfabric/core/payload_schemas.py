@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
@@ -76,6 +77,7 @@ _FORMATS: Final = {
 STEPS_MAX: Final = 20_000
 """The maximum number of comparisons per payload. A limit is needed because validation blocks the engine."""
 
+_ESCAPES: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 _TOO_DEEP: Final = "$: expected fewer levels"
 _BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
 
@@ -144,6 +146,8 @@ def unchecked_keywords(schema: Any) -> list[str]:
             keywords.add(f"format: {part['format']}")
         if not str(part.get("$ref", "#")).startswith("#"):
             keywords.add("$ref to another document")
+        elif "$ref" in part and referenced_part(schema, part["$ref"]) is None:
+            keywords.add(f"$ref: {part['$ref']}")
         if isinstance(part.get("items"), list):
             keywords.add("items as a list")
         if "oneOf" in part and "discriminator" not in part:
@@ -153,6 +157,29 @@ def unchecked_keywords(schema: Any) -> list[str]:
             inner = part.get(key)
             parts += inner.values() if isinstance(inner, dict) else _as_list(inner)
     return sorted(keywords)
+
+
+def referenced_part(root: Schema, reference: str) -> Schema | bool | None:
+    """Return the subschema that a local ``$ref`` names by a JSON Pointer (RFC 6901), or None if none.
+
+    >>> referenced_part({"a b": [{}, {"const": 1}]}, "#/a%20b/1")
+    {'const': 1}
+    """
+    decoded = _ESCAPES.sub(
+        lambda run: bytes.fromhex(run[0].replace("%", "")).decode(errors="replace"), reference
+    )
+    # Some generators do not escape a percent sign in a name.
+    for spelling in (decoded, reference):
+        start, *keys = spelling.split("/")
+        target: Any = root if start in ("", "#", f"#{root.get('$anchor', '')}") else None
+        for key in keys:
+            if isinstance(target, list):
+                target = {str(index): item for index, item in enumerate(target)}
+            name = key.replace("~1", "/").replace("~0", "~")
+            target = target.get(name) if isinstance(target, dict) and start else None
+        if isinstance(target, (dict, bool)):
+            return target
+    return None
 
 
 @lru_cache(256)
@@ -168,6 +195,7 @@ class _Comparison:
         self.root = root
         self.is_coercing = COERCING in root
         self._steps_left = STEPS_MAX
+        self._targets: dict[str, Schema | bool] = {}
 
     def step(self) -> None:
         """Count one comparison towards the limit of ``STEPS_MAX``.
@@ -179,20 +207,20 @@ class _Comparison:
         if self._steps_left < 0:
             raise ValueError("too many steps")
 
-    def referenced(self, schema: Schema) -> Schema:
-        """Return the target of a schema's ``$ref``, or an empty schema if it is in another document."""
-        document, _, pointer = schema["$ref"].partition("#")
-        target = {} if document else self.root
-        for key in () if document else pointer.split("/")[1:]:
-            target = target[key.replace("~1", "/").replace("~0", "~")]
-        return target
+    def referenced(self, schema: Schema) -> Schema | bool:
+        """Return the target of a schema's ``$ref``, or an empty schema if the root schema lacks it."""
+        reference = schema["$ref"]
+        if reference not in self._targets:
+            target = referenced_part(self.root, reference)
+            self._targets[reference] = {} if target is None else target
+        return self._targets[reference]
 
-    def resolved(self, schema: Schema) -> Schema:
-        """Follow a schema's chain of ``$ref`` references, and return the final schema."""
-        while "$ref" in schema:
+    def resolved(self, schema: Schema | bool) -> Schema:  # noqa: FBT001
+        """Follow a schema's chain of ``$ref`` references, and return the keywords of the final schema."""
+        while isinstance(schema, dict) and "$ref" in schema:
             self.step()
             schema = self.referenced(schema)
-        return schema
+        return {} if isinstance(schema, bool) else schema
 
 
 def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: str) -> Iterator[str]:  # noqa: FBT001

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from flowfabric.contracts.schema import COMPONENTS, Schema
+from flowfabric.core.payload_schemas import referenced_part
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +56,7 @@ class Components:
         pending: list[tuple[Schema, Schema]] = []
 
         def refer(pointer: str) -> Schema:
-            if pointer not in references and (target := _resolve(root, pointer)) is not None:
+            if pointer not in references and isinstance(target := referenced_part(root, pointer), dict):
                 component: Schema = {}
                 own_name = name if pointer == "#" else f"{name}.{unquote(pointer.rpartition('/')[2])}"
                 references[pointer] = self.add(own_name, component)
@@ -96,13 +97,3 @@ def _is_kept(keyword: str, value: Any, *, is_input: bool) -> bool:
         # Python allows None as the default of any type, but OpenAPI requires a default to fit its schema.
         return not is_input and value is not None
     return keyword not in _DROPPED and not keyword.startswith(("$", "x-"))
-
-
-def _resolve(root: Schema, pointer: str) -> Schema | None:
-    """Return the part of ``root`` that a reference names, or None if there is no such part."""
-    start, *keys = pointer.split("/")
-    target: Any = root if start == "#" else None
-    for key in keys:
-        name = unquote(key).replace("~1", "/").replace("~0", "~")
-        target = target.get(name) if isinstance(target, dict) else None
-    return target if isinstance(target, dict) else None
