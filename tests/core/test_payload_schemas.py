@@ -203,6 +203,10 @@ def test_a_value_that_a_models_field_accepts_passes_and_the_other_fields_are_sti
         ({"type": ["string", "null"], "maxLength": 1}, "ab", "$: expected 0 to 1 characters, got 2"),
         ({"$ref": "#/definitions/a", "definitions": {"a": {"const": 2}}}, 1, "$: expected one of 2"),
         ({"minProperties": 1}, {}, "$: expected at least 1 fields, got 0"),
+        ({"enum": [1, 2]}, True, "$: expected one of 1, 2"),
+        ({"enum": [1, 2]}, 1.0, None),
+        ({"const": {"a": [False]}}, {"a": [0]}, '$: expected one of {"a": [false]}'),
+        ({"const": 1, "enum": [1, 2]}, 2, "$: expected one of 1"),
         ({"$ref": "#/$defs/A%3CB%3E", "$defs": {"A<B>": {"const": 2}}}, 1, "$: expected one of 2"),
         ({"$ref": "#/$defs/A%20", "$defs": {"A%20": {"const": 2}}}, 1, "$: expected one of 2"),
         (

@@ -238,8 +238,8 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
         yield from _misfits(comparison, part, value, path)
     for options in filter(None, (schema.get("anyOf"), schema.get("oneOf"))):
         yield from _misfits_of_options(comparison, schema, options, value, path)
-    if "const" in schema or "enum" in schema:
-        allowed = schema.get("enum", [schema.get("const")])
+    for keyword in filter(schema.__contains__, ("enum", "const")):
+        allowed = schema["enum"] if keyword == "enum" else [schema["const"]]
         if not any(_is_same(value, option, coercing=comparison.is_coercing) for option in allowed):
             yield f"{path}: expected one of {', '.join(map(json.dumps, allowed))}"
     kinds = _as_list(schema.get("type", []))
@@ -369,7 +369,13 @@ def _has_format(text: str, name: str, *, coercing: bool) -> bool:
 def _is_same(value: Any, allowed: Any, *, coercing: bool) -> bool:
     if coercing and isinstance(value, str) and isinstance(allowed, (int, float)) and _is_numeric(value):
         return float(value) == allowed
-    return bool(value == allowed)
+    if value != allowed or coercing:
+        return bool(value == allowed)
+    # Unlike Python, JSON tells true from 1, at any depth.
+    if isinstance(value, (dict, list)):
+        keys: Any = value if isinstance(value, dict) else range(len(value))
+        return all(_is_same(value[key], allowed[key], coercing=False) for key in keys)
+    return isinstance(value, bool) == isinstance(allowed, bool)
 
 
 def _has_type(value: Any, kind: str, schema: Schema, *, coercing: bool) -> bool:
