@@ -333,6 +333,8 @@ def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool)
     else:
         for keyword, is_met, bound in _LIMITS:
             limit = schema.get(keyword)
+            if isinstance(limit, bool):  # In draft 4, this says whether `minimum` or `maximum` is exclusive.
+                limit = schema.get(keyword.removeprefix("exclusive").lower()) if limit else None
             if limit is not None and not is_met(value, limit):
                 yield f"{path}: expected {bound} {limit}"
 
