@@ -247,3 +247,20 @@ def test_a_reference_without_a_target_is_warned_of_and_the_rest_is_still_checked
     schema = stated_schema({"properties": {"a": {"$ref": "#/$defs/gone"}, "b": {"maximum": 0}}})
     assert payload_misfit(schema, b'{"a":1,"b":1}', "json") == "$.b: expected at most 0"
     assert "schema= does not support $ref: #/$defs/gone" in caplog.text
+
+
+async def test_a_wrong_answer_too_large_for_the_engine_is_set_aside_by_the_worker(ff, sim, caplog):
+    schema = {"properties": {"ids": {"items": {"type": "integer"}}, "amount": {"maximum": 100}}}
+
+    @ff.handler
+    async def asking(task: Task) -> int:
+        answer = await task.wait_for_signal("refund", schema=schema)
+        await task.sleep(1)
+        return answer.payload["amount"]
+
+    run = await ff.submit(asking)
+    for amount in (101, 100):
+        await sim.settle()
+        await run.signal("refund", {"ids": [1] * STEPS_MAX, "amount": amount})
+    assert await run.result() == 100
+    assert "$.amount: expected at most 100" in caplog.text

@@ -76,6 +76,8 @@ _FORMATS: Final = {
 }
 STEPS_MAX: Final = 20_000
 """The maximum number of comparisons per payload. A limit is needed because validation blocks the engine."""
+WORKER_STEPS_MAX: Final = 2_000_000
+"""The same limit in a worker, which completes the check of an answer that no Python type checks."""
 
 _ESCAPES: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 _TOO_DEEP: Final = "$: expected fewer levels"
@@ -88,16 +90,24 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
     An example is ``$.cents: expected int, got str``. A missing payload is treated as ``null``.
     """
     try:
-        comparison = _Comparison(_parsed(schema))
-        if encoding == "bytes" and payload is not None:
-            return f"$: expected {_expected(comparison.resolved(comparison.root))}, got raw bytes"
-        value = None if payload is None else json.loads(payload)
-        return next(_misfits(comparison, comparison.root, value, "$"), None)
-    except RecursionError:
-        return _TOO_DEEP
-    except (ValueError, TypeError, AttributeError, LookupError):
-        # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
+        return _first_misfit(schema, payload, encoding, STEPS_MAX)
+    except _OutOfSteps:
         return None
+
+
+def remaining_misfit(schema: str, payload: bytes | None, encoding: str | None) -> str | None:
+    """Describe a violation in a payload that is too large for ``payload_misfit``, which a worker must check.
+
+    A payload that exceeds the worker's limit too counts as a violation.
+    """
+    try:
+        _first_misfit(schema, payload, encoding, STEPS_MAX)
+    except _OutOfSteps:
+        try:
+            return _first_misfit(schema, payload, encoding, WORKER_STEPS_MAX)
+        except _OutOfSteps:
+            return f"$: cannot be checked in {WORKER_STEPS_MAX} comparisons"
+    return None
 
 
 def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
@@ -117,7 +127,7 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
         top = comparison.resolved(comparison.root)
         if UNCHECKED in comparison.root or UNCHECKED in top or top.get("type") not in ("object", "array"):
             return None
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
+    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
         return None
     if payload.lstrip()[:1] in (b"{", b"["):
         return input_misfit(schema, payload, "json")
@@ -182,30 +192,44 @@ def referenced_part(root: Schema, reference: str) -> Schema | bool | None:
     return None
 
 
+def _first_misfit(schema: str, payload: bytes | None, encoding: str | None, steps_max: int) -> str | None:
+    try:
+        comparison = _Comparison(_parsed(schema), steps_max)
+        if encoding == "bytes" and payload is not None:
+            return f"$: expected {_expected(comparison.resolved(comparison.root))}, got raw bytes"
+        value = None if payload is None else json.loads(payload)
+        return next(_misfits(comparison, comparison.root, value, "$"), None)
+    except RecursionError:
+        return _TOO_DEEP
+    except (ValueError, TypeError, AttributeError, LookupError):
+        # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
+        return None
+
+
 @lru_cache(256)
 def _parsed(schema: str) -> Schema:
     parsed: Schema = msgspec.json.decode(schema)
     return parsed
 
 
+class _OutOfSteps(Exception):
+    """Validating a payload takes more comparisons than are allowed."""
+
+
 class _Comparison:
     """The state of validating one payload: the root schema, and how many comparisons are still allowed."""
 
-    def __init__(self, root: Schema) -> None:
+    def __init__(self, root: Schema, steps_max: int = STEPS_MAX) -> None:
         self.root = root
         self.is_coercing = COERCING in root
-        self._steps_left = STEPS_MAX
+        self._steps_left = steps_max
         self._targets: dict[str, Schema | bool] = {}
 
     def step(self) -> None:
-        """Count one comparison towards the limit of ``STEPS_MAX``.
-
-        Raises:
-            ValueError: the limit is exceeded.
-        """
+        """Count one comparison towards the limit, and raise ``_OutOfSteps`` beyond it."""
         self._steps_left -= 1
         if self._steps_left < 0:
-            raise ValueError("too many steps")
+            raise _OutOfSteps
 
     def referenced(self, schema: Schema) -> Schema | bool:
         """Return the target of a schema's ``$ref``, or an empty schema if the root schema lacks it."""

@@ -50,6 +50,7 @@ from flowfabric.task.journal.signals import (
     has_type_changed,
     received,
     require_fit,
+    require_remaining_fit,
     unreadable_signal,
 )
 from flowfabric.task.journal.waits import Wait
@@ -116,6 +117,8 @@ async def wait_for_signal(
             try:
                 if runtime.leased.has_codecs:
                     require_fit(entry, schema)
+                if stated_schema is not None and not call.was_acted_on(entry):
+                    require_remaining_fit(entry, schema)
                 return await _kept(runtime, call, entry, received(entry, name, payload_type), payload_type)
             except SignalTimeout as error:
                 call.fails_again(

@@ -18,7 +18,7 @@ from flowfabric.contracts.suspensions import (
     UnreadableSignal,
     UsePendingWaitpoint,
 )
-from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.payload_schemas import payload_misfit, remaining_misfit
 from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask
@@ -120,6 +120,13 @@ def require_fit(entry: JournalEntry, schema: str) -> None:
     """Raise ``Undecodable`` if an answer that the engine could not check does not match the schema."""
     for signal in () if entry.is_checked or entry.timed_out or not schema else entry.signals[-1:]:
         if (problem := payload_misfit(schema, signal.payload, signal.payload_encoding)) is not None:
+            raise Undecodable(problem)
+
+
+def require_remaining_fit(entry: JournalEntry, schema: str) -> None:
+    """Raise ``Undecodable`` if an answer that was too large for the engine's check violates the schema."""
+    for signal in () if entry.timed_out else entry.signals[-1:]:
+        if (problem := remaining_misfit(schema, signal.payload, signal.payload_encoding)) is not None:
             raise Undecodable(problem)
 
 
