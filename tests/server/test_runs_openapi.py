@@ -3,7 +3,8 @@
 import json
 import re
 from dataclasses import dataclass, field, make_dataclass
-from typing import Literal
+from datetime import timedelta
+from typing import Annotated, Literal
 
 import msgspec
 import pydantic
@@ -13,10 +14,13 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from flowfabric import FlowFabric, Task
 from flowfabric.cli import main
+from flowfabric.codec import encode_value
+from flowfabric.codec.type_schemas import schema_of
 from flowfabric.contracts.states import PublicState
 from flowfabric.server.routes import ROUTES
 from flowfabric.server.runs_openapi import runs_document
 from flowfabric.server.schema_components import Components
+from flowfabric.testing import simulate
 from tests.server.roles import client_of
 
 APP = FlowFabric("memory://")
@@ -61,6 +65,21 @@ async def several(pet: Cat | Dog, node: Node, count: int = 1) -> Node:
 @APP.handler(name="Run")
 async def binary(data: bytes) -> bytes:
     return data
+
+
+class Line(pydantic.BaseModel):
+    unit_cents: int = pydantic.Field(1, alias="unitCents")
+
+
+class Receipt(pydantic.BaseModel, serialize_by_alias=True, extra="forbid", ser_json_timedelta="float"):
+    line: Line
+    total_cents: int = pydantic.Field(alias="totalCents")
+    took: timedelta = timedelta(seconds=1)
+    number: int = 7
+
+    @pydantic.field_serializer("number")
+    def as_text(self, number):
+        return str(number)
 
 
 @APP.handler(name="ü")
@@ -182,3 +201,29 @@ def test_the_command_reads_the_store_without_an_app(tmp_path, capsys):
     out, err = capsys.readouterr()
     assert json.loads(out) == runs_document([])
     assert "untyped" in err
+
+
+async def test_the_schema_of_a_result_describes_what_its_models_write():
+    app = FlowFabric("memory://")
+
+    @app.handler
+    async def pay() -> list[Receipt]:
+        return [Receipt(line=Line(), totalCents=5)]
+
+    async with simulate(app) as sim, client_of(sim.engine) as api:
+        run = await app.submit(pay)
+        await run.wait()
+        result = (await api.get(f"/v1/runs/{run.execution_id}")).json()["result"]
+        document = (await api.get("/v1/openapi.json")).json()
+    assert result == [{"line": {"unit_cents": 1}, "totalCents": 5, "took": 1.0, "number": "7"}]
+    assert fits(document, "pay.result", result)
+    assert not fits(document, "pay.result", [result[0] | {"line": {"unit_cents": "one"}}])
+
+
+def test_the_schema_of_a_result_allows_the_form_without_a_serializer_that_cannot_be_read():
+    class Count(pydantic.BaseModel):
+        number: Annotated[int, pydantic.PlainSerializer(lambda number: [number], list[int])]
+
+    validator = Draft202012Validator(json.loads(schema_of(Count, as_written=True)))
+    assert validator.is_valid(json.loads(encode_value(Count(number=1), Count)[0]))
+    assert not validator.is_valid({"number": "one"})

@@ -38,6 +38,45 @@ def model_schema(kind: Any) -> dict[str, Any]:
     return {**schema, COERCING: True}
 
 
+def written_model_schema(kind: Any) -> dict[str, Any]:
+    """Return the JSON Schema of what a model writes, which may differ from what it accepts."""
+    schema: dict[str, Any] = kind.model_json_schema(mode="serialization", schema_generator=_WrittenGenerator)
+    return {**schema, COERCING: True}
+
+
+class _WrittenGenerator(GenerateJsonSchema):
+    """Describes all forms in which the codec writes a model.
+
+    If a model cannot read its usual form, the codec may write it without serializers or computed fields.
+    """
+
+    def generate_inner(self, schema: Any) -> dict[str, Any]:
+        # Each nested model decides for itself whether it writes its aliases.
+        outer = self.by_alias
+        self.by_alias = bool(self._config.serialize_by_alias)
+        try:
+            generated = super().generate_inner(schema)
+        finally:
+            self.by_alias = outer
+        if _is_custom(schema.get("serialization", {})) and generated and "ref" not in schema:
+            plain = {key: part for key, part in schema.items() if key != "serialization"}
+            generated = self.get_flattened_anyof([generated, self.generate_inner(plain)])
+        if (computed := schema.get("computed_fields")) and "required" in generated:
+            names = {field.get(key) for field in computed for key in ("property_name", "alias")}
+            generated["required"] = [name for name in generated["required"] if name not in names]
+        return generated
+
+    def ser_schema(self, schema: Any) -> dict[str, Any] | None:
+        # Without a return type, Pydantic assumes that the application's serializer keeps the field's type.
+        return {} if _is_custom(schema) and "return_schema" not in schema else super().ser_schema(schema)
+
+
+def _is_custom(serializer: dict[str, Any]) -> bool:
+    """Return whether a core schema's ``serialization`` calls a function that is not Pydantic's own."""
+    module = getattr(serializer.get("function"), "__module__", None) or ""
+    return "function" in serializer and module.partition(".")[0] not in ("pydantic", "builtins")
+
+
 class _Generator(GenerateJsonSchema):
     _omitted = 0
     """The number of parts that ``SkipJsonSchema`` has omitted so far."""

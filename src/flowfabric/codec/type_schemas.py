@@ -44,14 +44,17 @@ _TIME_FORMATS: Final = {datetime: "date-time", time: "time"}
 _JSON_TYPES: Final = {Form.ARRAY: "array", Form.TUPLE: "array", Form.MAPPING: "object", Form.SCALAR: "string"}
 
 
-def schema_of(kind: Any) -> str:
-    """Return a type's JSON Schema, or an empty string if the type accepts any value or has no schema."""
+def schema_of(kind: Any, *, as_written: bool = False) -> str:
+    """Return a type's JSON Schema, or an empty string if the type accepts any value or has no schema.
+
+    With ``as_written``, the schema describes what Pydantic models write instead of what they accept.
+    """
     try:
         hash(kind)
     # A type with unhashable annotations cannot be cached.
     except TypeError:
-        return _make_schema(kind)
-    return _cached_schema(kind)
+        return _make_schema(kind, as_written=as_written)
+    return _cached_schema(kind, as_written=as_written)
 
 
 def input_schema(kind: Any) -> str:
@@ -123,11 +126,11 @@ def arguments_schema(
     return text if len(text) <= JSON_CHARS_MAX else ""
 
 
-def _make_schema(kind: Any) -> str:
+def _make_schema(kind: Any, *, as_written: bool) -> str:
     if any(member in (bytes, *UNTYPED) for member in union_members(kind)):
         return ""
     try:
-        schema = _model_schema(kind) if is_pydantic(kind) else _msgspec_schema(kind)
+        schema = (_model_schema if is_pydantic(kind) else _msgspec_schema)(kind, as_written=as_written)
         if _may_refuse_more(shape_of(kind), schema):
             schema[VALIDATED] = True
         return msgspec.json.encode(schema).decode()
@@ -138,13 +141,13 @@ def _make_schema(kind: Any) -> str:
 _cached_schema = functools.lru_cache(1_024)(_make_schema)
 
 
-def _model_schema(kind: Any) -> dict[str, Any]:
-    from flowfabric.codec.model_schemas import model_schema  # noqa: PLC0415 - imports Pydantic, which is optional
+def _model_schema(kind: Any, *, as_written: bool) -> dict[str, Any]:
+    from flowfabric.codec import model_schemas  # noqa: PLC0415 - imports Pydantic, which is optional
 
-    return model_schema(kind)
+    return model_schemas.written_model_schema(kind) if as_written else model_schemas.model_schema(kind)
 
 
-def _msgspec_schema(kind: Any) -> dict[str, Any]:
+def _msgspec_schema(kind: Any, *, as_written: bool) -> dict[str, Any]:
     """Return msgspec's schema for a type, with nested Pydantic models added and inexact parts corrected."""
     definitions: dict[str, Any] = {}
     top: dict[str, Any] = {}
@@ -154,7 +157,7 @@ def _msgspec_schema(kind: Any) -> dict[str, Any]:
             return {"title": name_of(inner), "format": "password", "writeOnly": True}
         if not is_pydantic(inner):
             return {"title": name_of(inner)}
-        model = _model_schema(inner)
+        model = _model_schema(inner, as_written=as_written)
         top[COERCING] = model.pop(COERCING)
         return _move_definitions(model, definitions)
 

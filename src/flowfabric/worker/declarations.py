@@ -140,7 +140,7 @@ class Publisher:
 def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = ()) -> HandlerDeclaration:
     """Build the declaration that a worker publishes for a handler."""
     paragraph = inspect.cleandoc(underlying_function(handler.function).__doc__ or "").partition("\n\n")[0]
-    result_schema = schema_of(handler.result_type)
+    result_schema = schema_of(handler.result_type, as_written=True)
     parameters = handler.parameters
     has_further_arguments = parameters.single and (len(parameters.named) > 1 or parameters.others)
     return HandlerDeclaration(
