@@ -214,6 +214,8 @@ class ExecutionCursor(msgspec.Struct):
     attempt_index: int = 0
     frames: str = BEGINNING.value
     steps_since: int = 0
+    is_resumed: bool = False
+    """Whether the reader has been connected before, and so may hold notes."""
 
     @classmethod
     def parse(cls, text: str) -> ExecutionCursor:
@@ -229,7 +231,7 @@ class ExecutionCursor(msgspec.Struct):
             raise errors.InvalidEventCursor(
                 field="cursor", value=repr(text[:64]), rule="a cursor that this stream has sent"
             )
-        return cls(parts[1], int(parts[2]), parts[3], int(parts[4] or 0))
+        return cls(parts[1], int(parts[2]), parts[3], int(parts[4] or 0), is_resumed=True)
 
     def move_to(self, attempt_index: int, frame_id: str) -> None:
         """Move the cursor past a frame."""
@@ -269,7 +271,12 @@ class RunSource:
         self._attempt_index: int | None = None
         """The attempt being read. The cursor stays at its last frame, whose time ``_rewind`` needs."""
         self._timeline = Timeline(self._frames)
-        self._sent: dict[str, Any] = {"note": {}, "progress": None, "state": None}
+        self._sent: dict[str, Any] = {
+            "note": None if position.is_resumed else {},
+            "progress": None,
+            "state": None,
+        }
+        """The values that the reader has. The notes are None while they are unknown."""
         self._notes: dict[str, Any] = {}
         self._notes_version = (0, 0)
         self._notes_position: tuple[int, ...] = ()
@@ -333,7 +340,9 @@ class RunSource:
         ]
         if values[1].value is None:
             self._sent["progress"] = None
-        if not _changed_notes(self._sent["note"], self._notes):
+        if self._sent["note"] is None and self._notes_version == (0, 0):
+            self._sent["note"] = {}  # The run has never had notes.
+        if self._sent["note"] is not None and not _changed_notes(self._sent["note"], self._notes):
             self._sent["note"] = self._notes  # Later reads need not compare them again.
         return sorted(filter(self._is_unsent, values), key=attrgetter("after"))
 
@@ -346,7 +355,7 @@ class RunSource:
         previous, content = self._sent[change.name], change.value
         self._sent[change.name] = content
         if change.name == "note":
-            content = _changed_notes(previous, content)
+            content = _changed_notes(previous or {}, content)
         return Message(change.name, content, self.cursor)
 
     async def _frames(self, view: RunView) -> Page:

@@ -189,3 +189,16 @@ async def test_a_follower_that_resumes_after_a_restore_gets_every_new_frame(ff, 
     await run.result()
     frames = await named("frame", run.follow(after=cursor))
     assert [frame["payload"] for frame in frames] == list(range(attempts, 0, -1))
+
+
+@pytest.mark.parametrize("kept", [{}, {"phase": "paying"}])
+async def test_a_follower_that_resumes_gets_all_notes_even_if_none_is_left(ff, sim, kept):
+    @ff.handler
+    async def pay(task: Task):
+        await task.note(warning="declined", **kept)
+        await task.sleep(1)
+        await task.note(warning=None)
+
+    run = await ff.submit(pay)
+    cursor, *_ = [update.cursor async for update in run.follow() if update.name == "note"]
+    assert await named("note", run.follow(after=cursor)) == [kept]

@@ -33,7 +33,7 @@ class ProgressUpdate(msgspec.Struct, tag="progress"):
 
 
 class NoteUpdate(msgspec.Struct, tag="note"):
-    """The notes that have changed. A removed note is null."""
+    """All notes at first in each connection, then those that have changed. A removed note is null."""
 
     notes: dict[str, Any]
 
