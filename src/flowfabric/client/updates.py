@@ -100,6 +100,8 @@ class Updates:
                     cursor, sent_at = message.cursor if message else cursor, time.monotonic()
                     yield (encoded([message]) if message else heartbeat(cursor)).decode()
         except errors.NotFound as error:
+            # A run that was never found may still be submitted. Otherwise, reconnecting repeats the error.
+            cursor = FROM_START if cursor == FROM_START else END
             yield encoded([Message("error", {"code": error.code, "message": error.message}, cursor)]).decode()
 
     async def _read_updates(self) -> AsyncGenerator[Update, None]:

@@ -105,7 +105,7 @@ async def test_removed_frames_are_an_error_for_a_resuming_follower_but_not_for_a
     with pytest.raises(errors.EventsTrimmed):
         await named("frame", run.follow(after=first))
     [text] = [text async for text in run.follow(after=first).as_sse()]
-    assert text.startswith(f'id: {first}\nevent: error\ndata: {{"code":"events_trimmed"')
+    assert text.startswith('id: end\nevent: error\ndata: {"code":"events_trimmed"')
 
 
 async def test_the_live_route_tells_of_a_step_while_its_handler_goes_on(ff, sim):
