@@ -5,7 +5,13 @@ import pytest
 from flowfabric.errors import InvalidInput, StoreUnreachable
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
-from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
+from flowfabric.stores.urls import (
+    apply_migrations,
+    is_in_memory,
+    pending_migrations,
+    require_store,
+    store_for,
+)
 
 
 @pytest.mark.parametrize(
@@ -75,3 +81,10 @@ def test_migrations_are_pending_until_they_are_applied(tmp_path):
     assert apply_migrations(url) == pending
     assert pending_migrations(url) == ()
     require_store(url)
+
+
+@pytest.mark.parametrize(
+    "rest", [":memory:", "/:memory:", "/:memory:?synchronous=FULL", "//:memory:", "/a.db"]
+)
+def test_a_sqlite_url_counts_as_in_memory_exactly_if_it_opens_no_file(rest):
+    assert is_in_memory(f"sqlite://{rest}") == (store_for(f"sqlite://{rest}").path == ":memory:")

@@ -162,7 +162,8 @@ def is_in_memory(url: str) -> bool:
     >>> is_in_memory("memory://"), is_in_memory("sqlite:///work.db")
     (True, False)
     """
-    return url.partition("://")[0] == "memory" or url.partition("?")[0] == f"sqlite://{MEMORY}"
+    scheme, _, rest = url.partition("://")
+    return scheme == "memory" or (scheme == "sqlite" and rest.partition("?")[0].removeprefix("/") == MEMORY)
 
 
 def address_of(url: str) -> str:
