@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import ReadableSpan
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.trace import SpanKind, StatusCode
 
 from flowfabric import Fatal, FlowFabric, Run, Task, errors
@@ -324,3 +324,9 @@ def test_the_service_is_named_flowfabric_unless_it_has_a_name(monkeypatch, confi
     Tracing.exporting()
     providers[0].shutdown()  # It has no span to send.
     assert providers[0].resource.attributes["service.name"] == expected
+
+
+def test_a_tracestate_in_several_headers_is_combined():
+    tracing, parent = Tracing(TracerProvider()), b"00-" + b"1" * 32 + b"-" + b"2" * 16 + b"-01"
+    with tracing.serving("GET", [(b"traceparent", parent), (b"tracestate", b"a=1"), (b"tracestate", b"b=2")]):
+        assert tracing.headers()["tracestate"] == "a=1,b=2"

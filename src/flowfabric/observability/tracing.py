@@ -252,11 +252,12 @@ class Tracing:
 
         Yields a callback to call with the route, status and request id when the request ends.
         """
-        carrier = {
-            name.decode("latin-1"): value.decode("latin-1")
-            for name, value in headers
-            if name in (b"traceparent", b"tracestate", b"host")
-        }
+        carrier: dict[str, str] = {}
+        for name, value in headers:
+            if name == b"tracestate" and "tracestate" in carrier:  # This list may be split over headers.
+                carrier["tracestate"] += f",{value.decode('latin-1')}"
+            elif name in (b"traceparent", b"tracestate", b"host"):
+                carrier[name.decode("latin-1")] = value.decode("latin-1")
         with self._start(
             method,
             context=_W3C.extract(carrier),
