@@ -249,3 +249,14 @@ def test_our_own_records_are_masked_under_any_logging_configuration(caplog):
     logging.getLogger("flowfabric.worker").error("held back: %s", text, exc_info=ValueError(text))
     assert "held back" in caplog.text
     assert found_in(caplog.text) == []
+
+
+@pytest.mark.parametrize("is_filtered", [True, False])
+def test_a_record_keeps_the_fields_that_the_application_gave_it(is_filtered: bool) -> None:
+    logged = record("invalid")
+    logged.fields = ["email"]
+    with bound(lane="images"):
+        if is_filtered:
+            FieldsFilter().filter(logged)
+        assert json.loads(JsonLines().format(logged))["lane"] == "images"
+    assert logged.fields == ["email"]

@@ -14,6 +14,7 @@ import json
 import logging
 import sys
 import traceback
+from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
@@ -24,11 +25,13 @@ from flowfabric.util.escapes import escape_json, escape_line, escape_lines
 from flowfabric.util.redaction import Redactor, mask
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
 
 _NONE: Final[Mapping[str, str | int]] = MappingProxyType({})
 _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log_fields", default=_NONE)
+_BESIDE_OWN_FIELDS: Final = "_flowfabric_fields"
+"""The attribute for the context fields of a record on which the application has set ``fields``."""
 
 CONTINUED: Final = "  | "
 """The prefix for the second and later lines of an exception's message, and for the exception's notes."""
@@ -103,8 +106,8 @@ class FieldsFilter(logging.Filter):
     """A logging filter that adds the context fields as ``record.fields``, for your own log handlers."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Attach the context fields to the record. No record is dropped."""
-        record.fields = dict(_FIELDS.get())
+        """Attach the context fields to the record. No record is dropped or loses its own ``fields``."""
+        setattr(record, _BESIDE_OWN_FIELDS if hasattr(record, "fields") else "fields", dict(_FIELDS.get()))
         return True
 
 
@@ -178,8 +181,8 @@ def fields_of(record: logging.LogRecord) -> dict[str, str | int]:
     They come from ``FieldsFilter`` if it has processed the record, and otherwise from the current context. A
     log handler that runs in another thread therefore needs that filter.
     """
-    fields: dict[str, str | int] = getattr(record, "fields", None) or dict(_FIELDS.get())
-    return fields
+    fields = getattr(record, _BESIDE_OWN_FIELDS, getattr(record, "fields", None))
+    return dict(fields if fields and isinstance(fields, Mapping) else _FIELDS.get())
 
 
 def configure_logging(form: str = "text", level: str = "info", stream: IO[str] | None = None) -> None:
