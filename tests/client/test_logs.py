@@ -369,3 +369,12 @@ async def test_a_task_that_outlives_its_step_does_not_log_into_the_run(ff, sim):
         await task.step("use", use)
 
     assert await messages(await ff.submit(order)) == ["mail to this customer"]
+
+
+async def test_a_record_of_a_huge_level_is_stored_with_the_others(ff, sim):
+    @ff.handler
+    async def order() -> None:
+        log.info("first")
+        log.log(2**63 - 1, "always")
+
+    assert await messages(await ff.submit(order)) == ["first", "always"]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.limits import NAME_CHARS_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.logs import LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
 from flowfabric.core.roles import JournalKey, call_digest, shown_parts
 from flowfabric.engine.outages import may_pass
@@ -90,7 +90,7 @@ class LogBuffer:
             step = own_try.journal_key
         new = NewLogRecord(
             age_ms=0,
-            severity=record.levelno,
+            severity=min(max(record.levelno, 0), SAFE_INTEGER_MAX),
             level=_name(record.levelname),
             logger=_name(record.name),
             message=text_of(record),
