@@ -63,8 +63,8 @@ class When:
 class Cron(When):
     """A schedule timing defined by a cron expression.
 
-    If neither the minute nor the hour contains ``*``, the expression names wall-clock times, which occur once
-    a day even when daylight saving time changes. Otherwise it follows elapsed time.
+    If neither the minute nor the hour starts with ``*``, the expression names wall-clock times, which occur
+    once a day even when daylight saving time changes. Otherwise it follows elapsed time.
 
     The defaults are UTC, ``overlap="skip"``, ``catch_up="latest"`` and no jitter. In ``Schedule.change``, an
     omitted option keeps its current value instead.
