@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
@@ -75,7 +76,10 @@ _FORMATS: Final = {
 }
 STEPS_MAX: Final = 20_000
 """The maximum number of comparisons per payload. A limit is needed because validation blocks the engine."""
+WORKER_STEPS_MAX: Final = 2_000_000
+"""The same limit in a worker, which completes the check of an answer that no Python type checks."""
 
+_ESCAPES: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 _TOO_DEEP: Final = "$: expected fewer levels"
 _BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
 
@@ -86,16 +90,24 @@ def payload_misfit(schema: str, payload: bytes | None, encoding: str | None) -> 
     An example is ``$.cents: expected int, got str``. A missing payload is treated as ``null``.
     """
     try:
-        comparison = _Comparison(_parsed(schema))
-        if encoding == "bytes" and payload is not None:
-            return f"$: expected {_expected(comparison.resolved(comparison.root))}, got raw bytes"
-        value = None if payload is None else json.loads(payload)
-        return next(_misfits(comparison, comparison.root, value, "$"), None)
-    except RecursionError:
-        return _TOO_DEEP
-    except (ValueError, TypeError, AttributeError, LookupError):
-        # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
+        return _first_misfit(schema, payload, encoding, STEPS_MAX)
+    except _OutOfSteps:
         return None
+
+
+def remaining_misfit(schema: str, payload: bytes | None, encoding: str | None) -> str | None:
+    """Describe a violation in a payload that is too large for ``payload_misfit``, which a worker must check.
+
+    A payload that exceeds the worker's limit too counts as a violation.
+    """
+    try:
+        _first_misfit(schema, payload, encoding, STEPS_MAX)
+    except _OutOfSteps:
+        try:
+            return _first_misfit(schema, payload, encoding, WORKER_STEPS_MAX)
+        except _OutOfSteps:
+            return f"$: cannot be checked in {WORKER_STEPS_MAX} comparisons"
+    return None
 
 
 def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | None:
@@ -115,7 +127,7 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
         top = comparison.resolved(comparison.root)
         if UNCHECKED in comparison.root or UNCHECKED in top or top.get("type") not in ("object", "array"):
             return None
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
+    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
         return None
     if payload.lstrip()[:1] in (b"{", b"["):
         return input_misfit(schema, payload, "json")
@@ -144,6 +156,8 @@ def unchecked_keywords(schema: Any) -> list[str]:
             keywords.add(f"format: {part['format']}")
         if not str(part.get("$ref", "#")).startswith("#"):
             keywords.add("$ref to another document")
+        elif "$ref" in part and referenced_part(schema, part["$ref"]) is None:
+            keywords.add(f"$ref: {part['$ref']}")
         if isinstance(part.get("items"), list):
             keywords.add("items as a list")
         if "oneOf" in part and "discriminator" not in part:
@@ -155,44 +169,82 @@ def unchecked_keywords(schema: Any) -> list[str]:
     return sorted(keywords)
 
 
+def referenced_part(root: Schema, reference: str) -> Schema | bool | None:
+    """Return the subschema that a local ``$ref`` names by a JSON Pointer (RFC 6901), or None if none.
+
+    >>> referenced_part({"a b": [{}, {"const": 1}]}, "#/a%20b/1")
+    {'const': 1}
+    """
+    decoded = _ESCAPES.sub(
+        lambda run: bytes.fromhex(run[0].replace("%", "")).decode(errors="replace"), reference
+    )
+    # Some generators do not escape a percent sign in a name.
+    for spelling in (decoded, reference):
+        start, *keys = spelling.split("/")
+        target: Any = root if start in ("", "#", f"#{root.get('$anchor', '')}") else None
+        for key in keys:
+            if isinstance(target, list):
+                target = {str(index): item for index, item in enumerate(target)}
+            name = key.replace("~1", "/").replace("~0", "~")
+            target = target.get(name) if isinstance(target, dict) and start else None
+        if isinstance(target, (dict, bool)):
+            return target
+    return None
+
+
+def _first_misfit(schema: str, payload: bytes | None, encoding: str | None, steps_max: int) -> str | None:
+    try:
+        comparison = _Comparison(_parsed(schema), steps_max)
+        if encoding == "bytes" and payload is not None:
+            return f"$: expected {_expected(comparison.resolved(comparison.root))}, got raw bytes"
+        value = None if payload is None else json.loads(payload)
+        return next(_misfits(comparison, comparison.root, value, "$"), None)
+    except RecursionError:
+        return _TOO_DEEP
+    except (ValueError, TypeError, AttributeError, LookupError):
+        # Either the schema is invalid or the payload is not JSON. The handler may still accept the payload.
+        return None
+
+
 @lru_cache(256)
 def _parsed(schema: str) -> Schema:
     parsed: Schema = msgspec.json.decode(schema)
     return parsed
 
 
+class _OutOfSteps(Exception):
+    """Validating a payload takes more comparisons than are allowed."""
+
+
 class _Comparison:
     """The state of validating one payload: the root schema, and how many comparisons are still allowed."""
 
-    def __init__(self, root: Schema) -> None:
+    def __init__(self, root: Schema, steps_max: int = STEPS_MAX) -> None:
         self.root = root
         self.is_coercing = COERCING in root
-        self._steps_left = STEPS_MAX
+        self._steps_left = steps_max
+        self._targets: dict[str, Schema | bool] = {}
 
     def step(self) -> None:
-        """Count one comparison towards the limit of ``STEPS_MAX``.
-
-        Raises:
-            ValueError: the limit is exceeded.
-        """
+        """Count one comparison towards the limit, and raise ``_OutOfSteps`` beyond it."""
         self._steps_left -= 1
         if self._steps_left < 0:
-            raise ValueError("too many steps")
+            raise _OutOfSteps
 
-    def referenced(self, schema: Schema) -> Schema:
-        """Return the target of a schema's ``$ref``, or an empty schema if it is in another document."""
-        document, _, pointer = schema["$ref"].partition("#")
-        target = {} if document else self.root
-        for key in () if document else pointer.split("/")[1:]:
-            target = target[key.replace("~1", "/").replace("~0", "~")]
-        return target
+    def referenced(self, schema: Schema) -> Schema | bool:
+        """Return the target of a schema's ``$ref``, or an empty schema if the root schema lacks it."""
+        reference = schema["$ref"]
+        if reference not in self._targets:
+            target = referenced_part(self.root, reference)
+            self._targets[reference] = {} if target is None else target
+        return self._targets[reference]
 
-    def resolved(self, schema: Schema) -> Schema:
-        """Follow a schema's chain of ``$ref`` references, and return the final schema."""
-        while "$ref" in schema:
+    def resolved(self, schema: Schema | bool) -> Schema:  # noqa: FBT001
+        """Follow a schema's chain of ``$ref`` references, and return the keywords of the final schema."""
+        while isinstance(schema, dict) and "$ref" in schema:
             self.step()
             schema = self.referenced(schema)
-        return schema
+        return {} if isinstance(schema, bool) else schema
 
 
 def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: str) -> Iterator[str]:  # noqa: FBT001
@@ -210,8 +262,8 @@ def _misfits(comparison: _Comparison, schema: Schema | bool, value: Any, path: s
         yield from _misfits(comparison, part, value, path)
     for options in filter(None, (schema.get("anyOf"), schema.get("oneOf"))):
         yield from _misfits_of_options(comparison, schema, options, value, path)
-    if "const" in schema or "enum" in schema:
-        allowed = schema.get("enum", [schema.get("const")])
+    for keyword in filter(schema.__contains__, ("enum", "const")):
+        allowed = schema["enum"] if keyword == "enum" else [schema["const"]]
         if not any(_is_same(value, option, coercing=comparison.is_coercing) for option in allowed):
             yield f"{path}: expected one of {', '.join(map(json.dumps, allowed))}"
     kinds = _as_list(schema.get("type", []))
@@ -305,6 +357,8 @@ def _misfits_of_limits(schema: Schema, value: Any, path: str, *, coercing: bool)
     else:
         for keyword, is_met, bound in _LIMITS:
             limit = schema.get(keyword)
+            if isinstance(limit, bool):  # In draft 4, this says whether `minimum` or `maximum` is exclusive.
+                limit = schema.get(keyword.removeprefix("exclusive").lower()) if limit else None
             if limit is not None and not is_met(value, limit):
                 yield f"{path}: expected {bound} {limit}"
 
@@ -341,7 +395,13 @@ def _has_format(text: str, name: str, *, coercing: bool) -> bool:
 def _is_same(value: Any, allowed: Any, *, coercing: bool) -> bool:
     if coercing and isinstance(value, str) and isinstance(allowed, (int, float)) and _is_numeric(value):
         return float(value) == allowed
-    return bool(value == allowed)
+    if value != allowed or coercing:
+        return bool(value == allowed)
+    # Unlike Python, JSON tells true from 1, at any depth.
+    if isinstance(value, (dict, list)):
+        keys: Any = value if isinstance(value, dict) else range(len(value))
+        return all(_is_same(value[key], allowed[key], coercing=False) for key in keys)
+    return isinstance(value, bool) == isinstance(allowed, bool)
 
 
 def _has_type(value: Any, kind: str, schema: Schema, *, coercing: bool) -> bool:
