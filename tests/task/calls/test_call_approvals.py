@@ -241,3 +241,14 @@ async def test_an_edit_keeps_the_classes_zones_and_unset_fields_of_the_other_arg
     [approved] = results
     assert (approved["note"], approved["at"].tzinfo, approved["lines"]) == ("b", at.tzinfo, lines)
     assert approved["lines"][1].model_fields_set == {"cents"}
+
+
+@pytest.mark.parametrize("is_seconded", [False, True])
+async def test_the_edit_of_a_revoked_person_lasts_only_if_another_has_approved_it(ff, sim, is_seconded):
+    edit = SHOWN | {"amount": "5"}
+    run, _ = await asking(ff, sim, quorum=3, editable=True)
+    await run.approve("refund", by="ada", arguments=edit)
+    if is_seconded:
+        await run.approve("refund", by="bob", arguments=edit)
+    await run.revoke("refund", "ada")
+    assert (await open_approval(ff)).arguments == (edit if is_seconded else SHOWN)

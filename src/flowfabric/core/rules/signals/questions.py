@@ -93,7 +93,13 @@ def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
     if len(question.revoked) >= REVOKED_MAX:
         raise errors.LimitExceeded(revoked=REVOKED_MAX)
     votes = tuple(vote for vote in question.votes if vote.by != args.person)
-    work.edit(waitpoint).question = replace(question, votes=votes, revoked=(*question.revoked, args.person))
+    # Every vote since an edit has given the edited arguments, so the edit lasts as long as one of them does.
+    work.edit(waitpoint).question = replace(
+        question,
+        votes=votes,
+        revoked=(*question.revoked, args.person),
+        edited=question.edited if votes else "",
+    )
     work.edit(execution).last_mutation_at = work.now
     log_action(
         work,
