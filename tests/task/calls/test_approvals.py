@@ -361,3 +361,20 @@ def test_a_plain_handler_notifies_in_its_own_thread():
         run = ff.run(idempotency_key="7")
         run.approve(by="ada", comment="fine")
         assert (run.result(), in_own_thread) == ("fine", [True])
+
+
+async def test_a_revocation_counts_the_approvals_that_have_yet_to_escalate(ff, sim):
+    @ff.handler
+    async def both(task: Task):
+        await task.gather(
+            task.wait_for_approval(of=["ada"], escalate_after=DAY, escalate_to=["eve"]),
+            task.wait_for_approval(of=["ada"], escalate_after=DAY, escalate_to=["eve", "bob"]),
+        )
+
+    run = await ff.submit(both)
+    await sim.settle()
+    with pytest.raises(errors.InvalidInput, match="several open questions"):
+        await run.revoke("approval", "eve")
+    await run.revoke("approval", "bob")
+    await sim.advance(2 * DAY)
+    assert [len(await inbox(ff, person)) for person in ("eve", "bob")] == [2, 0]

@@ -228,7 +228,7 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         )
     opened = open_waitpoints(work, args.execution_id, execution.open_waitpoint_ids)
     if any(is_approval(candidate) and candidate.waitpoint_key == name for candidate in opened):
-        waitpoint = find_question(work, execution, name, args.source_identity)
+        waitpoint = find_question(work, execution, name, args.source_identity, work.now)
     else:
         waitpoint = _matching_waitpoint(work, execution, incoming)
     if schemas is not None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import AnswerQuestionArgs, AnswerRevoked, RevokeAnswerArgs
 from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
 from flowfabric.core.questions import is_for_anybody
@@ -56,7 +57,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
     # with the same name may be open.
     if (earlier := received_before(work, args.execution_id, "", incoming)) is not None:
         return SignalDuplicate(existing_signal_id=earlier)
-    waitpoint, question = _require_question(work, execution, args.name, by)
+    waitpoint, question = _require_question(work, execution, args.name, by, work.now)
     outcome = receive(work, execution, waitpoint, replace(incoming, signal_name=question.name))
     log_action(
         work,
@@ -80,7 +81,8 @@ def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
         LimitExceeded: too many people have been revoked from this approval.
     """
     execution = work.execution(args.execution_id)
-    waitpoint, question = _require_question(work, execution, args.name, args.person)
+    # A revocation also concerns the approvals that will escalate to the person.
+    waitpoint, question = _require_question(work, execution, args.name, args.person, SAFE_INTEGER_MAX)
     if question.terms is None:
         raise errors.InvalidInput(field="name", value=repr(args.name), rule="the name of an approval")
     people = (*question.terms.of, *question.terms.escalate_to)
@@ -113,10 +115,12 @@ def revoke_answer(work: Work, args: RevokeAnswerArgs) -> AnswerRevoked:
     return AnswerRevoked()
 
 
-def _require_question(work: Work, execution: Execution, name: str, person: str) -> tuple[Waitpoint, Question]:
+def _require_question(
+    work: Work, execution: Execution, name: str, person: str, at: int
+) -> tuple[Waitpoint, Question]:
     if is_terminal(execution):
         raise not_active(execution)
-    waitpoint = find_question(work, execution, name, person)
+    waitpoint = find_question(work, execution, name, person, at)
     if waitpoint is None or waitpoint.question is None:
         raise errors.WaitpointNotFound(
             f"There is no open question named {name!r}. It has another name, is already decided or has not "

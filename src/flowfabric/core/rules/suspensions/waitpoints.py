@@ -131,10 +131,10 @@ def store_wait_request(work: Work, waitpoint: Waitpoint, binding: WaitpointBindi
         )
 
 
-def find_question(work: Work, execution: Execution, name: str, person: str) -> Waitpoint | None:
+def find_question(work: Work, execution: Execution, name: str, person: str, at: int) -> Waitpoint | None:
     """Return the waitpoint of the open question with this name or waitpoint id, or None.
 
-    If several questions match, choose the question that ``person`` may answer.
+    If several questions match, choose the question that ``person`` may answer at the time ``at``.
 
     Raises:
         InvalidInput: the person may answer several of them, and a guess could approve the wrong request.
@@ -144,7 +144,7 @@ def find_question(work: Work, execution: Execution, name: str, person: str) -> W
         for waitpoint in open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
         if (question := open_question(waitpoint)) and name in (question.name, waitpoint.waitpoint_id)
     ]
-    matches = [pair for pair in named if may_answer(pair[1], person, work.now)] or named[:1]
+    matches = [pair for pair in named if may_answer(pair[1], person, at)] or named[:1]
     if len(matches) > 1:
         ids = ", ".join(waitpoint.waitpoint_id for waitpoint, _ in matches)
         raise errors.InvalidInput(
