@@ -94,6 +94,8 @@ class RequestApprovalArgs(Command[ApprovalRequested]):
     """The arguments of the call that is to be approved, as a JSON object. An answer may repeat them."""
     editable: bool = False
     """Whether an approval may give other ``arguments``, which voids the earlier approvals."""
+    replaces: Annotated[tuple[WaitpointId, ...], Meta(max_length=BRANCH_WAITS_MAX)] = ()
+    """The waitpoints at which the same call has asked before. People revoked there stay revoked."""
 
     def validate(self) -> None:
         """Check that there are enough approvers for the quorum, and that any escalation is fully specified.

@@ -378,3 +378,22 @@ async def test_a_revocation_counts_the_approvals_that_have_yet_to_escalate(ff, s
     await run.revoke("approval", "bob")
     await sim.advance(2 * DAY)
     assert [len(await inbox(ff, person)) for person in ("eve", "bob")] == [2, 0]
+
+
+async def test_a_revoked_person_stays_revoked_when_the_question_changes(ff, sim):
+    mails = Mails()
+
+    @ff.handler(retries=2)
+    async def refund(task: Task):
+        await task.wait_for_approval(question=f"Refund {task.attempt}?", of=["ada", "bob"], notify=mails.send)
+        raise ConnectionError
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    await run.revoke("approval", "ada")
+    for _ in range(2):
+        await run.approve(by="bob")
+        await sim.advance(HOUR)
+        with pytest.raises(errors.Unauthorized):
+            await run.approve(by="ada")
+    assert mails == ["ada 0", "bob 0", "bob 0", "bob 0"]

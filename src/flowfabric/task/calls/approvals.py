@@ -30,6 +30,7 @@ from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.core.roles import Role
@@ -137,6 +138,7 @@ class ApprovalWait:
         self._waitpoint = FreshWaitpoint(
             waitpoint_id=waitpoint_id(runtime, self._journal_key, name), waitpoint_key=name
         )
+        earlier = range(self._first[1], self._journal_key[1], WAIT_ORDINAL_STRIDE)[-BRANCH_WAITS_MAX:]
         self._request = RequestApprovalArgs(
             **runtime.journal.work,
             waitpoint_id=self._waitpoint.waitpoint_id,
@@ -149,6 +151,7 @@ class ApprovalWait:
             groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
             arguments="" if self._call is None else self._call.shown,
             editable=self._call is not None and self._call.editable,
+            replaces=tuple(waitpoint_id(runtime, (self._first[0], ordinal), name) for ordinal in earlier),
         )
 
     async def decision(self, options: StepOptions, invoke: Invoke | None = None) -> Decision:

@@ -99,6 +99,8 @@ def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested
 
 def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -> Waitpoint:
     timeout_ms = args.terms.timeout_ms
+    replaced = work.read_all(Waitpoint, [f"{args.execution_id}/{earlier}" for earlier in args.replaces])
+    revoked = (person for one in replaced if one and one.question for person in one.question.revoked)
     return Waitpoint(
         execution_id=args.execution_id,
         waitpoint_id=args.waitpoint_id,
@@ -118,6 +120,7 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
             asked_at=work.now,
             deadline=None if timeout_ms is None else min(work.now + timeout_ms, SAFE_INTEGER_MAX),
             terms=args.terms,
+            revoked=tuple(dict.fromkeys(revoked)),
             proposed=args.arguments,
             editable=args.editable,
             place=(args.journal_name, args.journal_ordinal),
