@@ -64,6 +64,8 @@ class ApprovalRequested(Outcome, tag="Requested"):
     The list is empty once the approval is decided or overdue.
     """
     waitpoint_token: WaitpointToken
+    edited: str = ""
+    """The arguments that an approver has put in place of the requested ones, as a JSON object, if any."""
 
 
 class RequestApprovalArgs(Command[ApprovalRequested]):

@@ -252,3 +252,13 @@ async def test_the_edit_of_a_revoked_person_lasts_only_if_another_has_approved_i
         await run.approve("refund", by="bob", arguments=edit)
     await run.revoke("refund", "ada")
     assert (await open_approval(ff)).arguments == (edit if is_seconded else SHOWN)
+
+
+async def test_a_reminder_names_the_edited_arguments(ff, sim):
+    sent = []
+    run, _ = await asking(
+        ff, sim, of=["ada", "bob"], quorum=2, editable=True, notify=sent.append, remind_every=60
+    )
+    await run.approve("refund", by="ada", arguments=SHOWN | {"amount": "5000"})
+    await sim.advance(61)
+    assert ["5000" in request.question for request in sent] == [False, False, True]

@@ -281,7 +281,9 @@ class ApprovalWait:
         """
         if self._notify is None:
             return []
-        terms, due = requested.terms, []
+        terms, text, due = requested.terms, requested.question, []
+        if requested.edited:
+            text += f"\nAn approver has edited the arguments. {question_text(self._name, requested.edited)}"
         for person in requested.missing:
             joined_after_ms = 0 if person in terms.of else terms.escalate_after_ms or 0
             reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(
@@ -289,9 +291,7 @@ class ApprovalWait:
             )
             if (notification := (person, reminder, self._set_aside[person])) not in self._notified:
                 self._notified.add(notification)
-                due.append(
-                    ApprovalRequest(person, requested.question, self._link(requested, person), reminder)
-                )
+                due.append(ApprovalRequest(person, text, self._link(requested, person), reminder))
         return due
 
     def _reminders(self, elapsed_ms: int) -> int:

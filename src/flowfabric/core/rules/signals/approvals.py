@@ -94,6 +94,7 @@ def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested
         now_ms=work.now,
         missing=() if is_over else people_missing(question, work.now),
         waitpoint_token=valid_token(work, execution, waitpoint),
+        edited=question.edited,
     )
 
 
