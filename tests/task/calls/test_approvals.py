@@ -397,3 +397,9 @@ async def test_a_revoked_person_stays_revoked_when_the_question_changes(ff, sim)
         with pytest.raises(errors.Unauthorized):
             await run.approve(by="ada")
     assert mails == ["ada 0", "bob 0", "bob 0", "bob 0"]
+
+
+@pytest.mark.parametrize("of", [[], ["ada"]])
+async def test_a_notification_for_nobody_is_reported(ask, caplog, of):
+    await ask(of=of, notify=Mails().send)
+    assert ("`notify` is never called" in caplog.text) is (not of)

@@ -175,6 +175,12 @@ class ApprovalWait:
             await call.raise_stored_failure(None if is_outdated else self._notify)
             if self._journal_key not in journal.recorded:
                 check(self._request)
+                if self._notify is not None and not (self._terms.of or self._terms.escalate_to):
+                    log.warning(
+                        "the approval %r names nobody, so `notify` is never called. Pass `of`, or send the "
+                        "notification in a step",
+                        self._name,
+                    )
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             for recorded in self._question.prompt.choices:
                 await self._settle_arguments(recorded.payload.encode())
