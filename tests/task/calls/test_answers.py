@@ -16,7 +16,7 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.testing import ManualClock
-from tests.worker.stage import settled, until, working
+from tests.worker.stage import settled, until, until_state, working
 
 
 async def answer(app: FlowFabric, execution_id: str, waitpoint: PublishedWaitpoint, payload: bytes) -> None:
@@ -120,3 +120,35 @@ async def test_a_wrong_answer_is_refused_or_put_aside_and_the_right_one_counts(f
     await run.signal("approval", {"approved": True})
     assert await run.result() is True
     assert (await run.view()).total_attempt_count == 1
+
+
+@pytest.mark.parametrize("others", [[], ["other"]])
+@pytest.mark.parametrize("is_woken", [False, True])
+@pytest.mark.parametrize(("after_ms", "expected"), [(59_000, ["bid", None]), (61_000, [None, "bid"])])
+async def test_a_signal_after_the_timeout_is_left_for_the_next_wait(others, is_woken, after_ms, expected):
+    clock, store = ManualClock(), MemoryStore()
+    clock.attach(store)
+    app = FlowFabric(store=store)
+
+    @app.handler
+    async def auction(task: Task) -> Any:
+        async def bid(name: str, seconds: int) -> Any:
+            try:
+                return (await task.wait_for_signal(name, timeout=seconds)).payload
+            except SignalTimeout:
+                return None
+
+        first, *_ = await task.gather(*(bid(name, 60) for name in ["bid", *others]))
+        return [first, await bid("bid", 0)]
+
+    async with app:
+        async with working(app):
+            run = await app.submit(auction)
+            await until_state(run, PublicState.SUSPENDED)
+        if is_woken:
+            await run.signal("other")
+        clock.advance(after_ms)
+        await run.signal("bid", "bid")
+        clock.advance(60_000)
+        async with working(app):
+            assert await run.result(timeout=60) == expected

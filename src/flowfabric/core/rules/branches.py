@@ -377,8 +377,11 @@ def _end_or_wait(
             waitpoint.groups = wait.groups
         waitpoints.append(waitpoint)
     require_matching_keys(wait.resume_condition, waitpoints)
-    if apply_early_signals(work, execution, draft, waitpoints) is None:
-        if draft.timeout_at is None or draft.timeout_at > work.now:
+    deadline = draft.timeout_at
+    # A signal from before the wait began always counts, even with a timeout of zero.
+    until = None if deadline is None else max(deadline, since)
+    if apply_early_signals(work, execution, draft, waitpoints, until) is None:
+        if deadline is None or deadline > work.now:
             waiting += waitpoints
             return None
         draft.close_reason = TIMED_OUT

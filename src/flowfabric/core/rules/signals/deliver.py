@@ -89,6 +89,7 @@ from flowfabric.core.rules.suspensions.waitpoints import (
     find_question,
     find_waitpoint,
     is_expired,
+    is_wait_overdue,
     keyring,
     keyring_key,
     open_waitpoints,
@@ -292,7 +293,7 @@ def _matching_waitpoint(work: Work, execution: Execution, incoming: Incoming) ->
     suspension = current_suspension(work, execution)
     if suspension is None:
         return None
-    waitpoints = active_waitpoints(work, suspension)
+    waitpoints = [one for one in active_waitpoints(work, suspension) if not is_wait_overdue(one, work.now)]
     signal = _as_buffered(execution.signal_count + 1, incoming)
     return waitpoint_for(signal, resume_condition(suspension), suspension.satisfiers, waitpoints)
 
@@ -482,6 +483,7 @@ def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) 
         waitpoint.state == WaitpointState.ACTIVE
         and waitpoint.suspension_id is not None
         and waitpoint.suspension_id == execution.suspension_id
+        and not is_wait_overdue(waitpoint, work.now)
     )
     pending = waitpoint.state == WaitpointState.PENDING and not is_expired(waitpoint, work.now)
     if not of_current_suspension and not pending:

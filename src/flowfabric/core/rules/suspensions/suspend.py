@@ -308,6 +308,7 @@ def _bind_waitpoints(
         waitpoint.suspension_id = suspension.suspension_id
         waitpoint.activated_at = work.now
         waitpoint.expires_at = suspension.timeout_at
+        waitpoint.wait = None
         waitpoint.required_signal_names = required_signal_names(
             args.resume_condition, waitpoint.waitpoint_key
         )
@@ -442,12 +443,17 @@ def _details(suspension: Suspension, bound: list[Bound]) -> SuspendOutcomeDetail
 
 
 def apply_early_signals(
-    work: Work, execution: Execution, suspension: Suspension, waitpoints: list[Waitpoint]
+    work: Work,
+    execution: Execution,
+    suspension: Suspension,
+    waitpoints: list[Waitpoint],
+    until: int | None = None,
 ) -> str | None:
     """Evaluate buffered signals in arrival order. Return the id of the signal that met the condition.
 
     A signal sent to a waitpoint is evaluated only at that waitpoint. A signal sent by name stays in the
-    mailbox if this suspension does not wait for it.
+    mailbox if this suspension does not wait for it. Signals that were accepted after ``until`` stay where
+    they are.
     """
     condition = resume_condition(suspension)
     early: Iterable[tuple[BufferedSignal, Waitpoint | None]] = sorted(
@@ -468,6 +474,10 @@ def apply_early_signals(
         )
         if recipient is None:
             continue
+        if until is not None and until < work.now:
+            record = work.read(Signal, f"{execution.execution_id}/{signal.sequence}")
+            if record is not None and record.accepted_at > until:
+                break
         if addressed is None:
             take_from_mailbox(work, execution, signal, recipient)
         if not fits(work, execution, signal, recipient):

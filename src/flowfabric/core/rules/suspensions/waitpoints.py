@@ -90,6 +90,12 @@ def is_expired(waitpoint: Waitpoint, now: int) -> bool:
     return waitpoint.expires_at is not None and waitpoint.expires_at <= now
 
 
+def is_wait_overdue(waitpoint: Waitpoint, now: int) -> bool:
+    """Return whether a handler is still suspended at the waitpoint although its wait has timed out."""
+    timeout_at = waitpoint.wait.timeout_at if waitpoint.wait else None
+    return waitpoint.state == WaitpointState.ACTIVE and timeout_at is not None and timeout_at < now
+
+
 def open_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
     """Store a new waitpoint and return its signed token. ``execution`` must be an editable copy.
 
