@@ -1,6 +1,7 @@
 """Answers that arrive at any time: every accepted answer reaches the handler."""
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pydantic
@@ -152,3 +153,24 @@ async def test_a_signal_after_the_timeout_is_left_for_the_next_wait(others, is_w
         clock.advance(60_000)
         async with working(app):
             assert await run.result(timeout=60) == expected
+
+
+def reminding(ff, mailed, timeout, **options):
+    @ff.handler
+    async def remind(task: Task) -> Any:
+        question = await task.create_waitpoint("review", **options)
+        for _ in range(3):
+            await task.step("mail", mailed.append, question)
+            with suppress(SignalTimeout):
+                return (await task.wait_for_signal("review", waitpoint=question, timeout=timeout)).payload
+        return "nobody"
+
+    return remind
+
+
+async def test_a_waitpoint_can_be_waited_on_again_after_a_timeout(ff, sim) -> None:
+    mailed: list[PublishedWaitpoint] = []
+    run = await ff.submit(reminding(ff, mailed, 60, expires_in=600))
+    await sim.advance(150)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert (await run.result(), len(mailed)) == ("yes", 3)

@@ -424,7 +424,12 @@ def _open_waitpoint(
     """Return an editable copy of a wait's waitpoint, creating the waitpoint if it does not exist yet."""
     existing = find_waitpoint(work, execution.execution_id, binding.waitpoint_id)
     is_published = isinstance(binding, UsePendingWaitpoint)
-    if existing is not None and existing.state == WaitpointState.CLOSED and (reopens or not is_published):
+    is_closed = existing is not None and existing.state == WaitpointState.CLOSED
+    if (
+        existing is not None
+        and is_closed
+        and (reopens or not is_published or existing.close_reason == TIMED_OUT)
+    ):
         existing = reopen_waitpoint(work, execution, existing)
     if isinstance(binding, UsePendingWaitpoint):
         return use_pending(work, execution, binding, draft)[0]

@@ -49,7 +49,7 @@ TIMED_OUT: Final = "timed_out_auto_resume"
 """The close reason of a suspension that timed out and resumed its attempt without a signal."""
 
 OUTCOMES: Final = (RESUMED, TIMED_OUT)
-"""The close reasons of waits that ended with an outcome. Their waitpoints cannot be reused."""
+"""The close reasons of waits that ended with an outcome."""
 
 
 # Evaluating signals
