@@ -340,6 +340,8 @@ class CreatePendingWaitpointArgs(Command[CreatePendingWaitpointResult]):
     payload_schema: PayloadSchema = ""
     journal_name: Name | None = None
     journal_ordinal: Ordinal = 0
+    expires_while_active: bool = False
+    """Whether the expiry also holds during a wait. Otherwise the wait's timeout replaces it."""
 
 
 class WaitpointWasClosed(Outcome, tag="Closed"):

@@ -47,7 +47,7 @@ from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import call_of, run_step
-from flowfabric.task.calls.waitpoints import create_waitpoint
+from flowfabric.task.calls.waitpoints import DEFAULT_EXPIRY, create_waitpoint
 from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import step_options
@@ -698,7 +698,7 @@ class Task(Claimed):
         )
 
     async def create_waitpoint(
-        self, key: str, *, expires_in: timedelta | float = timedelta(days=1), payload_type: Any = Any
+        self, key: str, *, expires_in: timedelta | float = DEFAULT_EXPIRY, payload_type: Any = Any
     ) -> PublishedWaitpoint:
         """Publish a waitpoint before waiting on it, so that an early signal is not lost.
 
@@ -709,10 +709,17 @@ class Task(Claimed):
             key: a name for the waitpoint.
             expires_in: how long the waitpoint accepts an answer, in seconds or as a timedelta. An accepted
                 answer does not expire. Waiting on an expired, unanswered waitpoint raises ``SignalTimeout``.
+                By default, the waitpoint expires only if no wait on it begins within a day.
             payload_type: the type that ``wait_for_signal`` will require, so that an early answer is validated
                 too.
         """
-        return await create_waitpoint(self._runtime, key, _milliseconds(expires_in), payload_type)
+        return await create_waitpoint(
+            self._runtime,
+            key,
+            _milliseconds(expires_in),
+            payload_type,
+            is_default=expires_in is DEFAULT_EXPIRY,
+        )
 
     def waitpoint_link(
         self,

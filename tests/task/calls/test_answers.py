@@ -174,3 +174,45 @@ async def test_a_waitpoint_can_be_waited_on_again_after_a_timeout(ff, sim) -> No
     await sim.advance(150)
     await answer(ff, run.execution_id, mailed[0], b'"yes"')
     assert (await run.result(), len(mailed)) == ("yes", 3)
+
+
+@pytest.mark.parametrize("timeout", [None, 400, 9_000])
+async def test_a_waitpoint_expires_during_a_wait(ff, sim, timeout) -> None:
+    mailed: list[PublishedWaitpoint] = []
+    run = await ff.submit(reminding(ff, mailed, timeout, expires_in=600))
+    await sim.advance(590)
+    assert await run.state() == "suspended"
+    await sim.advance(20)
+    assert await run.state() == "completed"
+    assert await run.result() == "nobody"
+
+
+async def test_a_waitpoint_without_an_expiry_lasts_as_long_as_its_wait(ff, sim) -> None:
+    mailed: list[PublishedWaitpoint] = []
+    run = await ff.submit(reminding(ff, mailed, None))
+    await sim.advance(3 * 86_400)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert await run.result() == "yes"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_replay_starts_the_lifetime_of_a_waitpoint_again(ff, sim, is_cancelled) -> None:
+    mailed: list[PublishedWaitpoint] = []
+
+    @ff.handler(retries=0)
+    async def review(task: Task) -> Any:
+        question = await task.create_waitpoint("review", expires_in=600)
+        await task.step("mail", mailed.append, question)
+        signal, _ = await task.gather(task.wait_for_signal("review", waitpoint=question), task.sleep(1))
+        return signal.payload
+
+    run = await ff.submit(review)
+    await sim.advance(10)
+    if is_cancelled:
+        await run.cancel()
+    await sim.advance(700)
+    assert await run.state() == ("cancelled" if is_cancelled else "failed")
+    await run.replay(keep_journal=True)
+    await sim.advance(500)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert await run.result() == "yes"

@@ -124,6 +124,14 @@ class WaitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timeout_at: int | None = None
 
 
+class Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How long a published waitpoint accepts answers. It starts again when a replay reopens the waitpoint."""
+
+    duration_ms: int
+    ends_at: int
+    replay_count: int
+
+
 class Waitpoint(Record):
     """An endpoint that receives signals for an execution."""
 
@@ -164,6 +172,8 @@ class Waitpoint(Record):
     """The pages that hold the rest of a mailbox's signals, oldest first. Only a mailbox has pages."""
     wait: WaitUse | None = None
     """None unless a handler of format 4 has waited here. A wait with its own suspension does not set it."""
+    lifetime: Lifetime | None = None
+    """The limit that holds during waits too. ``expires_at`` is replaced when a wait begins."""
 
     @property
     def identity(self) -> str:

@@ -365,19 +365,20 @@ def _end_or_wait(
     for binding in wait.waitpoints:
         waitpoint = _open_waitpoint(work, execution, binding, draft, reopens=wait.reopens)
         waitpoint.state = WaitpointState.ACTIVE
-        store_wait_request(work, waitpoint, binding, draft)
+        waitpoints.append(waitpoint)
+    deadline = _earliest(draft.timeout_at, _end_of_lifetimes(waitpoints))
+    for binding, waitpoint in zip(wait.waitpoints, waitpoints, strict=True):
+        store_wait_request(work, waitpoint, binding, replace(draft, timeout_at=deadline))
         known = waitpoint.wait
         is_continued = known is not None and (known.name, known.ordinal) == (wait.name, wait.ordinal)
         since = known.since if known is not None and is_continued else work.now
-        waitpoint.wait = WaitUse(wait.name, wait.ordinal, since, wait.timeout_at)
+        waitpoint.wait = WaitUse(wait.name, wait.ordinal, since, deadline)
         waitpoint.required_signal_names = required_signal_names(
             wait.resume_condition, waitpoint.waitpoint_key
         )
         if not isinstance(binding, UsePendingWaitpoint):
             waitpoint.groups = wait.groups
-        waitpoints.append(waitpoint)
     require_matching_keys(wait.resume_condition, waitpoints)
-    deadline = draft.timeout_at
     # A signal from before the wait began always counts, even with a timeout of zero.
     until = None if deadline is None else max(deadline, since)
     if apply_early_signals(work, execution, draft, waitpoints, until) is None:
@@ -399,6 +400,16 @@ def _end_or_wait(
         published_id for published_id in execution.published_waitpoint_ids if published_id not in ids
     )
     return _entry(work, execution, wait)
+
+
+def _end_of_lifetimes(waitpoints: list[Waitpoint]) -> int | None:
+    """Return the time from which none of a wait's waitpoints accepts an answer, if there is one."""
+    ends = [waitpoint.lifetime.ends_at for waitpoint in waitpoints if waitpoint.lifetime is not None]
+    return max(ends) if len(ends) == len(waitpoints) else None
+
+
+def _earliest(*instants: int | None) -> int | None:
+    return min((instant for instant in instants if instant is not None), default=None)
 
 
 def _put_unreadable_aside(
@@ -447,6 +458,8 @@ def _single_wait_suspension(
     draft.timeout_at, draft.timeout_behavior = suspension_deadline(
         work, execution, draft.timeout_at, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
     )
+    if (deadline := _earliest(draft.timeout_at, _end_of_lifetimes(waitpoints))) != draft.timeout_at:
+        draft.timeout_at, draft.timeout_behavior = deadline, TimeoutBehavior.AUTO_RESUME_WITH_TIMEOUT_SIGNAL
     for waitpoint in waitpoints:
         waitpoint.buffered = ()
     return draft
@@ -460,13 +473,13 @@ def _wake_on_any(
     any_signal = Count(n=1, count_kind=CountKind.DISTINCT_SIGNALS, waitpoints=keys)
     instants = [
         args.wake_at,
-        *(wait.timeout_at for wait in args.waits),
+        *(waitpoint.wait.timeout_at for waitpoint in waitpoints if waitpoint.wait is not None),
         *(wait.timeout_at for wait in args.queued),
     ]
     return replace(
         _draft_suspension(work, execution, args.waits[0]),
         condition=_encode(Composite(body=any_signal)),
-        timeout_at=min((instant for instant in instants if instant is not None), default=None),
+        timeout_at=_earliest(*instants),
         continuation_metadata_pointer=None,
     )
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec.schemas import payload_schema
 from flowfabric.contracts.ids import plain_text
@@ -15,9 +16,12 @@ from flowfabric.task.journal.signals import PublishedWaitpoint
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
+DEFAULT_EXPIRY: Final = timedelta(days=1)
+"""The default of ``expires_in``, recognised by its identity. Unlike a given value, it does not end a wait."""
+
 
 async def create_waitpoint(
-    runtime: Runtime, key: str, expires_in_ms: int, payload_type: Any
+    runtime: Runtime, key: str, expires_in_ms: int, payload_type: Any, *, is_default: bool
 ) -> PublishedWaitpoint:
     """Implement ``Task.create_waitpoint``."""
     journal = runtime.journal
@@ -38,6 +42,7 @@ async def create_waitpoint(
                 waitpoint_id=new_waitpoint_id(),
                 waitpoint_key=key,
                 expires_in_ms=expires_in_ms,
+                expires_while_active=not is_default,
                 payload_schema=payload_schema(payload_type),
                 journal_name=journal_key[0],
                 journal_ordinal=journal_key[1],

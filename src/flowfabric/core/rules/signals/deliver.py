@@ -88,6 +88,7 @@ from flowfabric.core.rules.suspensions.resume import (
 from flowfabric.core.rules.suspensions.waitpoints import (
     find_question,
     find_waitpoint,
+    has_outlived,
     is_expired,
     is_wait_overdue,
     keyring,
@@ -486,7 +487,7 @@ def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) 
         and not is_wait_overdue(waitpoint, work.now)
     )
     pending = waitpoint.state == WaitpointState.PENDING and not is_expired(waitpoint, work.now)
-    if not of_current_suspension and not pending:
+    if not (of_current_suspension or pending) or has_outlived(waitpoint, work.now):
         raise errors.WaitpointClosed(waitpoint_id=waitpoint.waitpoint_id)
 
 

@@ -48,6 +48,7 @@ from flowfabric.core.records import (
     Waitpoint,
     key_for,
 )
+from flowfabric.core.records.suspensions import Lifetime
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.journal import journal_waitpoint, journalled_waitpoint
 from flowfabric.core.rules.shared.fencing import fenced
@@ -88,6 +89,15 @@ def is_expired(waitpoint: Waitpoint, now: int) -> bool:
     if waitpoint.state != WaitpointState.PENDING or waitpoint.buffered:
         return False
     return waitpoint.expires_at is not None and waitpoint.expires_at <= now
+
+
+def has_outlived(waitpoint: Waitpoint, now: int) -> bool:
+    """Return whether the waitpoint's lifetime is over, so that it accepts no more answers."""
+    return waitpoint.lifetime is not None and waitpoint.lifetime.ends_at <= now
+
+
+def _lifetime(work: Work, execution: Execution, duration_ms: int) -> Lifetime:
+    return Lifetime(duration_ms, min(work.now + duration_ms, SAFE_INTEGER_MAX), execution.replay_count)
 
 
 def is_wait_overdue(waitpoint: Waitpoint, now: int) -> bool:
@@ -179,6 +189,8 @@ def reopen_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> 
     if waitpoint.expires_at is not None:
         open_ms = waitpoint.expires_at - waitpoint.created_at
         waitpoint.expires_at = None if has_waited else min(work.now + open_ms, SAFE_INTEGER_MAX)
+    if waitpoint.lifetime is not None and waitpoint.lifetime.replay_count != execution.replay_count:
+        waitpoint.lifetime = _lifetime(work, execution, waitpoint.lifetime.duration_ms)
     waitpoint.state = WaitpointState.PENDING
     waitpoint.close_reason = ""
     waitpoint.closed_at = waitpoint.suspension_id = waitpoint.activated_at = None
@@ -220,6 +232,7 @@ def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> Cr
         created_at=work.now,
         expires_at=min(work.now + args.expires_in_ms, SAFE_INTEGER_MAX),
         payload_schema=args.payload_schema,
+        lifetime=_lifetime(work, execution, args.expires_in_ms) if args.expires_while_active else None,
     )
     token = open_waitpoint(work, execution, waitpoint)
     execution.last_mutation_at = work.now
@@ -298,6 +311,8 @@ def read_waitpoint_token(work: Work, args: ReadWaitpointTokenArgs) -> WaitpointT
     execution = work.execution(args.execution_id)
     waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
     if waitpoint is None or waitpoint.state == WaitpointState.CLOSED or is_expired(waitpoint, work.now):
+        return None
+    if has_outlived(waitpoint, work.now):
         return None
     return token_of(keyring(work), execution.namespace, waitpoint, work.now)
 
