@@ -521,14 +521,15 @@ def rotate(book: Rulebook, kid: str, grace_ms: int) -> None:
 
 
 @pytest.mark.parametrize("removed", [False, True])
-def test_a_token_whose_key_is_past_its_grace_cannot_be_read(book, removed):
+def test_a_token_whose_key_is_past_its_grace_is_replaced_when_it_is_read(book, removed):
     execution_id, details = suspended(book)
     rotate(book, "k2", grace_ms=0)
     if removed:
         rotate(book, "k3", grace_ms=0)
-    with book.refuses(errors.TokenExpired) as caught:
-        read_token(book, execution_id, details.waitpoint_id)
-    assert caught[0].details == {"kid": "k1"}
+    token = read_token(book, execution_id, details.waitpoint_id)
+    assert token.value.startswith("k3:" if removed else "k2:")
+    rotate(book, "k4", grace_ms=60_000)
+    assert read_token(book, execution_id, details.waitpoint_id) == token
 
 
 def test_no_record_but_the_key_ring_holds_the_secret(book):

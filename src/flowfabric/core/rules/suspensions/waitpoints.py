@@ -301,12 +301,11 @@ def _token_keys(args: ReadWaitpointTokenArgs) -> tuple[Key, ...]:
     return key_for(Keyring, KEYRING_ID), key_for(Waitpoint, f"{args.execution_id}/{args.waitpoint_id}")
 
 
-@rule(ReadWaitpointTokenArgs, query=True, reads=_token_keys)
+@rule(ReadWaitpointTokenArgs, reads=_token_keys)
 def read_waitpoint_token(work: Work, args: ReadWaitpointTokenArgs) -> WaitpointToken | None:
     """Return the token of an open waitpoint, or None if the waitpoint is closed, expired or unknown.
 
-    Raises:
-        TokenExpired: the signing key is past its grace period or has been removed.
+    If its signing key is past its grace period or has been removed, the waitpoint gets a new token.
     """
     execution = work.execution(args.execution_id)
     waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
@@ -314,7 +313,7 @@ def read_waitpoint_token(work: Work, args: ReadWaitpointTokenArgs) -> WaitpointT
         return None
     if has_outlived(waitpoint, work.now):
         return None
-    return token_of(keyring(work), execution.namespace, waitpoint, work.now)
+    return valid_token(work, execution, waitpoint)
 
 
 @rule(ListPendingWaitpointsArgs, query=True)
