@@ -262,3 +262,16 @@ async def test_a_reminder_names_the_edited_arguments(ff, sim):
     await run.approve("refund", by="ada", arguments=SHOWN | {"amount": "5000"})
     await sim.advance(61)
     assert ["5000" in request.question for request in sent] == [False, False, True]
+
+
+async def test_an_edit_cannot_omit_a_parameter_but_may_drop_an_extra_keyword(ff, sim):
+    def pay(cents: int, currency: str = "EUR", **tags: str) -> None: ...
+
+    proposed = {"cents": 9, "currency": "JPY", "team": "a"}
+    run, results = await asking(ff, sim, pay, proposed, editable=True)
+    with pytest.raises(InvalidInput, match="lacks currency"):
+        await run.approve("pay", by="ada", arguments={"cents": 5})
+    assert (await open_approval(ff)).arguments == proposed
+    await run.approve("pay", by="ada", arguments={"cents": 5, "currency": "JPY"})
+    await run.result()
+    assert results == [{"cents": 5, "currency": "JPY"}]

@@ -196,7 +196,7 @@ def count_vote(
     approved = is_approving(payload)
     assert waitpoint.question is not None
     if approved and waitpoint.question.arguments:
-        question = _with_arguments(waitpoint.question, payload or b"")
+        question = _with_arguments(waitpoint.question, payload or b"", waitpoint.payload_schema)
         if not question.votes:
             _free_links(work, waitpoint)
         waitpoint.question = question
@@ -225,7 +225,7 @@ def _free_links(work: Work, waitpoint: Waitpoint) -> None:
             work.remove(used)
 
 
-def _with_arguments(question: Question, payload: bytes) -> Question:
+def _with_arguments(question: Question, payload: bytes, schema: str) -> Question:
     """Compare an approval with the current arguments of its call, and return the question after any edit."""
     try:
         arguments = parse_exact(without_marks(payload, "json")).get("arguments")
@@ -243,7 +243,25 @@ def _with_arguments(question: Question, payload: bytes) -> Question:
     if not question.editable:
         rule = "$.arguments: these arguments cannot be edited; approve them as they are, or refuse"
         raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
+    if omitted := _omitted_arguments(question.arguments, arguments, schema):
+        rule = f"$.arguments: an edit must list all arguments, and lacks {', '.join(omitted)}"
+        raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
     return replace(question, edited=given, votes=())
+
+
+def _omitted_arguments(current: str, edit: object, schema: str) -> list[str]:
+    """Return the current arguments that an edit lacks, and that would silently become their defaults.
+
+    An argument that the schema does not name, as for ``**kwargs``, has no default and may be removed.
+    """
+    try:
+        names = list(parse_exact(current).keys())
+    except (ValueError, AttributeError, RecursionError):
+        return []
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        parameters = parse_exact(schema)["properties"]["arguments"]["properties"]
+        names = [name for name in names if name in parameters]
+    return [name for name in names if not isinstance(edit, dict) or name not in edit]
 
 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
