@@ -1,6 +1,7 @@
 """Answers that arrive at any time: every accepted answer reaches the handler."""
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pydantic
@@ -16,7 +17,7 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.testing import ManualClock
-from tests.worker.stage import settled, until, working
+from tests.worker.stage import settled, until, until_state, working
 
 
 async def answer(app: FlowFabric, execution_id: str, waitpoint: PublishedWaitpoint, payload: bytes) -> None:
@@ -120,3 +121,98 @@ async def test_a_wrong_answer_is_refused_or_put_aside_and_the_right_one_counts(f
     await run.signal("approval", {"approved": True})
     assert await run.result() is True
     assert (await run.view()).total_attempt_count == 1
+
+
+@pytest.mark.parametrize("others", [[], ["other"]])
+@pytest.mark.parametrize("is_woken", [False, True])
+@pytest.mark.parametrize(("after_ms", "expected"), [(59_000, ["bid", None]), (61_000, [None, "bid"])])
+async def test_a_signal_after_the_timeout_is_left_for_the_next_wait(others, is_woken, after_ms, expected):
+    clock, store = ManualClock(), MemoryStore()
+    clock.attach(store)
+    app = FlowFabric(store=store)
+
+    @app.handler
+    async def auction(task: Task) -> Any:
+        async def bid(name: str, seconds: int) -> Any:
+            try:
+                return (await task.wait_for_signal(name, timeout=seconds)).payload
+            except SignalTimeout:
+                return None
+
+        first, *_ = await task.gather(*(bid(name, 60) for name in ["bid", *others]))
+        return [first, await bid("bid", 0)]
+
+    async with app:
+        async with working(app):
+            run = await app.submit(auction)
+            await until_state(run, PublicState.SUSPENDED)
+        if is_woken:
+            await run.signal("other")
+        clock.advance(after_ms)
+        await run.signal("bid", "bid")
+        clock.advance(60_000)
+        async with working(app):
+            assert await run.result(timeout=60) == expected
+
+
+def reminding(ff, mailed, timeout, **options):
+    @ff.handler
+    async def remind(task: Task) -> Any:
+        question = await task.create_waitpoint("review", **options)
+        for _ in range(3):
+            await task.step("mail", mailed.append, question)
+            with suppress(SignalTimeout):
+                return (await task.wait_for_signal("review", waitpoint=question, timeout=timeout)).payload
+        return "nobody"
+
+    return remind
+
+
+async def test_a_waitpoint_can_be_waited_on_again_after_a_timeout(ff, sim) -> None:
+    mailed: list[PublishedWaitpoint] = []
+    run = await ff.submit(reminding(ff, mailed, 60, expires_in=600))
+    await sim.advance(150)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert (await run.result(), len(mailed)) == ("yes", 3)
+
+
+@pytest.mark.parametrize("timeout", [None, 400, 9_000])
+async def test_a_waitpoint_expires_during_a_wait(ff, sim, timeout) -> None:
+    mailed: list[PublishedWaitpoint] = []
+    run = await ff.submit(reminding(ff, mailed, timeout, expires_in=600))
+    await sim.advance(590)
+    assert await run.state() == "suspended"
+    await sim.advance(20)
+    assert await run.state() == "completed"
+    assert await run.result() == "nobody"
+
+
+async def test_a_waitpoint_without_an_expiry_lasts_as_long_as_its_wait(ff, sim) -> None:
+    mailed: list[PublishedWaitpoint] = []
+    run = await ff.submit(reminding(ff, mailed, None))
+    await sim.advance(3 * 86_400)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert await run.result() == "yes"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_replay_starts_the_lifetime_of_a_waitpoint_again(ff, sim, is_cancelled) -> None:
+    mailed: list[PublishedWaitpoint] = []
+
+    @ff.handler(retries=0)
+    async def review(task: Task) -> Any:
+        question = await task.create_waitpoint("review", expires_in=600)
+        await task.step("mail", mailed.append, question)
+        signal, _ = await task.gather(task.wait_for_signal("review", waitpoint=question), task.sleep(1))
+        return signal.payload
+
+    run = await ff.submit(review)
+    await sim.advance(10)
+    if is_cancelled:
+        await run.cancel()
+    await sim.advance(700)
+    assert await run.state() == ("cancelled" if is_cancelled else "failed")
+    await run.replay(keep_journal=True)
+    await sim.advance(500)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert await run.result() == "yes"

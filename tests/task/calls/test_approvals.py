@@ -361,3 +361,45 @@ def test_a_plain_handler_notifies_in_its_own_thread():
         run = ff.run(idempotency_key="7")
         run.approve(by="ada", comment="fine")
         assert (run.result(), in_own_thread) == ("fine", [True])
+
+
+async def test_a_revocation_counts_the_approvals_that_have_yet_to_escalate(ff, sim):
+    @ff.handler
+    async def both(task: Task):
+        await task.gather(
+            task.wait_for_approval(of=["ada"], escalate_after=DAY, escalate_to=["eve"]),
+            task.wait_for_approval(of=["ada"], escalate_after=DAY, escalate_to=["eve", "bob"]),
+        )
+
+    run = await ff.submit(both)
+    await sim.settle()
+    with pytest.raises(errors.InvalidInput, match="several open questions"):
+        await run.revoke("approval", "eve")
+    await run.revoke("approval", "bob")
+    await sim.advance(2 * DAY)
+    assert [len(await inbox(ff, person)) for person in ("eve", "bob")] == [2, 0]
+
+
+async def test_a_revoked_person_stays_revoked_when_the_question_changes(ff, sim):
+    mails = Mails()
+
+    @ff.handler(retries=2)
+    async def refund(task: Task):
+        await task.wait_for_approval(question=f"Refund {task.attempt}?", of=["ada", "bob"], notify=mails.send)
+        raise ConnectionError
+
+    run = await ff.submit(refund)
+    await sim.settle()
+    await run.revoke("approval", "ada")
+    for _ in range(2):
+        await run.approve(by="bob")
+        await sim.advance(HOUR)
+        with pytest.raises(errors.Unauthorized):
+            await run.approve(by="ada")
+    assert mails == ["ada 0", "bob 0", "bob 0", "bob 0"]
+
+
+@pytest.mark.parametrize("of", [[], ["ada"]])
+async def test_a_notification_for_nobody_is_reported(ask, caplog, of):
+    await ask(of=of, notify=Mails().send)
+    assert ("`notify` is never called" in caplog.text) is (not of)

@@ -241,3 +241,37 @@ async def test_an_edit_keeps_the_classes_zones_and_unset_fields_of_the_other_arg
     [approved] = results
     assert (approved["note"], approved["at"].tzinfo, approved["lines"]) == ("b", at.tzinfo, lines)
     assert approved["lines"][1].model_fields_set == {"cents"}
+
+
+@pytest.mark.parametrize("is_seconded", [False, True])
+async def test_the_edit_of_a_revoked_person_lasts_only_if_another_has_approved_it(ff, sim, is_seconded):
+    edit = SHOWN | {"amount": "5"}
+    run, _ = await asking(ff, sim, quorum=3, editable=True)
+    await run.approve("refund", by="ada", arguments=edit)
+    if is_seconded:
+        await run.approve("refund", by="bob", arguments=edit)
+    await run.revoke("refund", "ada")
+    assert (await open_approval(ff)).arguments == (edit if is_seconded else SHOWN)
+
+
+async def test_a_reminder_names_the_edited_arguments(ff, sim):
+    sent = []
+    run, _ = await asking(
+        ff, sim, of=["ada", "bob"], quorum=2, editable=True, notify=sent.append, remind_every=60
+    )
+    await run.approve("refund", by="ada", arguments=SHOWN | {"amount": "5000"})
+    await sim.advance(61)
+    assert ["5000" in request.question for request in sent] == [False, False, True]
+
+
+async def test_an_edit_cannot_omit_a_parameter_but_may_drop_an_extra_keyword(ff, sim):
+    def pay(cents: int, currency: str = "EUR", **tags: str) -> None: ...
+
+    proposed = {"cents": 9, "currency": "JPY", "team": "a"}
+    run, results = await asking(ff, sim, pay, proposed, editable=True)
+    with pytest.raises(InvalidInput, match="lacks currency"):
+        await run.approve("pay", by="ada", arguments={"cents": 5})
+    assert (await open_approval(ff)).arguments == proposed
+    await run.approve("pay", by="ada", arguments={"cents": 5, "currency": "JPY"})
+    await run.result()
+    assert results == [{"cents": 5, "currency": "JPY"}]

@@ -30,6 +30,7 @@ from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.core.roles import Role
@@ -140,6 +141,7 @@ class ApprovalWait:
         self._waitpoint = FreshWaitpoint(
             waitpoint_id=waitpoint_id(runtime, self._journal_key, name), waitpoint_key=name
         )
+        earlier = range(self._first[1], self._journal_key[1], WAIT_ORDINAL_STRIDE)[-BRANCH_WAITS_MAX:]
         self._request = RequestApprovalArgs(
             **runtime.journal.work,
             waitpoint_id=self._waitpoint.waitpoint_id,
@@ -152,6 +154,7 @@ class ApprovalWait:
             groups=(self._waitpoint.waitpoint_id, *enclosing_groups()),
             arguments="" if self._call is None else self._call.shown,
             editable=self._call is not None and self._call.editable,
+            replaces=tuple(waitpoint_id(runtime, (self._first[0], ordinal), name) for ordinal in earlier),
         )
 
     async def decision(self, options: StepOptions, invoke: Invoke | None = None) -> Decision:
@@ -175,6 +178,12 @@ class ApprovalWait:
             await call.raise_stored_failure(None if is_outdated else self._notify)
             if self._journal_key not in journal.recorded:
                 check(self._request)
+                if self._notify is not None and not (self._terms.of or self._terms.escalate_to):
+                    log.warning(
+                        "the approval %r names nobody, so `notify` is never called. Pass `of`, or send the "
+                        "notification in a step",
+                        self._name,
+                    )
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             for recorded in self._question.prompt.choices:
                 await self._settle_arguments(recorded.payload.encode())
@@ -281,7 +290,9 @@ class ApprovalWait:
         """
         if self._notify is None:
             return []
-        terms, due = requested.terms, []
+        terms, text, due = requested.terms, requested.question, []
+        if requested.edited:
+            text += f"\nAn approver has edited the arguments. {question_text(self._name, requested.edited)}"
         for person in requested.missing:
             joined_after_ms = 0 if person in terms.of else terms.escalate_after_ms or 0
             reminder = self._reminders(requested.now_ms - requested.asked_at) - self._reminders(
@@ -289,9 +300,7 @@ class ApprovalWait:
             )
             if (notification := (person, reminder, self._set_aside[person])) not in self._notified:
                 self._notified.add(notification)
-                due.append(
-                    ApprovalRequest(person, requested.question, self._link(requested, person), reminder)
-                )
+                due.append(ApprovalRequest(person, text, self._link(requested, person), reminder))
         return due
 
     def _reminders(self, elapsed_ms: int) -> int:

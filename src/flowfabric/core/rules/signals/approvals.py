@@ -94,11 +94,14 @@ def request_approval(work: Work, args: RequestApprovalArgs) -> ApprovalRequested
         now_ms=work.now,
         missing=() if is_over else people_missing(question, work.now),
         waitpoint_token=valid_token(work, execution, waitpoint),
+        edited=question.edited,
     )
 
 
 def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -> Waitpoint:
     timeout_ms = args.terms.timeout_ms
+    replaced = work.read_all(Waitpoint, [f"{args.execution_id}/{earlier}" for earlier in args.replaces])
+    revoked = (person for one in replaced if one and one.question for person in one.question.revoked)
     return Waitpoint(
         execution_id=args.execution_id,
         waitpoint_id=args.waitpoint_id,
@@ -118,6 +121,7 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
             asked_at=work.now,
             deadline=None if timeout_ms is None else min(work.now + timeout_ms, SAFE_INTEGER_MAX),
             terms=args.terms,
+            revoked=tuple(dict.fromkeys(revoked)),
             proposed=args.arguments,
             editable=args.editable,
             place=(args.journal_name, args.journal_ordinal),
@@ -192,7 +196,7 @@ def count_vote(
     approved = is_approving(payload)
     assert waitpoint.question is not None
     if approved and waitpoint.question.arguments:
-        question = _with_arguments(waitpoint.question, payload or b"")
+        question = _with_arguments(waitpoint.question, payload or b"", waitpoint.payload_schema)
         if not question.votes:
             _free_links(work, waitpoint)
         waitpoint.question = question
@@ -221,7 +225,7 @@ def _free_links(work: Work, waitpoint: Waitpoint) -> None:
             work.remove(used)
 
 
-def _with_arguments(question: Question, payload: bytes) -> Question:
+def _with_arguments(question: Question, payload: bytes, schema: str) -> Question:
     """Compare an approval with the current arguments of its call, and return the question after any edit."""
     try:
         arguments = parse_exact(without_marks(payload, "json")).get("arguments")
@@ -239,7 +243,25 @@ def _with_arguments(question: Question, payload: bytes) -> Question:
     if not question.editable:
         rule = "$.arguments: these arguments cannot be edited; approve them as they are, or refuse"
         raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
+    if omitted := _omitted_arguments(question.arguments, arguments, schema):
+        rule = f"$.arguments: an edit must list all arguments, and lacks {', '.join(omitted)}"
+        raise errors.InvalidInput(field="payload", rule=rule, rule_is="problem")
     return replace(question, edited=given, votes=())
+
+
+def _omitted_arguments(current: str, edit: object, schema: str) -> list[str]:
+    """Return the current arguments that an edit lacks, and that would silently become their defaults.
+
+    An argument that the schema does not name, as for ``**kwargs``, has no default and may be removed.
+    """
+    try:
+        names = list(parse_exact(current).keys())
+    except (ValueError, AttributeError, RecursionError):
+        return []
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        parameters = parse_exact(schema)["properties"]["arguments"]["properties"]
+        names = [name for name in names if name in parameters]
+    return [name for name in names if not isinstance(edit, dict) or name not in edit]
 
 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:

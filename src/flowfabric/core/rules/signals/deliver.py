@@ -88,7 +88,9 @@ from flowfabric.core.rules.suspensions.resume import (
 from flowfabric.core.rules.suspensions.waitpoints import (
     find_question,
     find_waitpoint,
+    has_outlived,
     is_expired,
+    is_wait_overdue,
     keyring,
     keyring_key,
     open_waitpoints,
@@ -228,7 +230,7 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         )
     opened = open_waitpoints(work, args.execution_id, execution.open_waitpoint_ids)
     if any(is_approval(candidate) and candidate.waitpoint_key == name for candidate in opened):
-        waitpoint = find_question(work, execution, name, args.source_identity)
+        waitpoint = find_question(work, execution, name, args.source_identity, work.now)
     else:
         waitpoint = _matching_waitpoint(work, execution, incoming)
     if schemas is not None:
@@ -292,7 +294,7 @@ def _matching_waitpoint(work: Work, execution: Execution, incoming: Incoming) ->
     suspension = current_suspension(work, execution)
     if suspension is None:
         return None
-    waitpoints = active_waitpoints(work, suspension)
+    waitpoints = [one for one in active_waitpoints(work, suspension) if not is_wait_overdue(one, work.now)]
     signal = _as_buffered(execution.signal_count + 1, incoming)
     return waitpoint_for(signal, resume_condition(suspension), suspension.satisfiers, waitpoints)
 
@@ -482,9 +484,10 @@ def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) 
         waitpoint.state == WaitpointState.ACTIVE
         and waitpoint.suspension_id is not None
         and waitpoint.suspension_id == execution.suspension_id
+        and not is_wait_overdue(waitpoint, work.now)
     )
     pending = waitpoint.state == WaitpointState.PENDING and not is_expired(waitpoint, work.now)
-    if not of_current_suspension and not pending:
+    if not (of_current_suspension or pending) or has_outlived(waitpoint, work.now):
         raise errors.WaitpointClosed(waitpoint_id=waitpoint.waitpoint_id)
 
 

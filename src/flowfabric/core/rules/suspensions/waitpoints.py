@@ -48,6 +48,7 @@ from flowfabric.core.records import (
     Waitpoint,
     key_for,
 )
+from flowfabric.core.records.suspensions import Lifetime
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.journal import journal_waitpoint, journalled_waitpoint
 from flowfabric.core.rules.shared.fencing import fenced
@@ -88,6 +89,21 @@ def is_expired(waitpoint: Waitpoint, now: int) -> bool:
     if waitpoint.state != WaitpointState.PENDING or waitpoint.buffered:
         return False
     return waitpoint.expires_at is not None and waitpoint.expires_at <= now
+
+
+def has_outlived(waitpoint: Waitpoint, now: int) -> bool:
+    """Return whether the waitpoint's lifetime is over, so that it accepts no more answers."""
+    return waitpoint.lifetime is not None and waitpoint.lifetime.ends_at <= now
+
+
+def _lifetime(work: Work, execution: Execution, duration_ms: int) -> Lifetime:
+    return Lifetime(duration_ms, min(work.now + duration_ms, SAFE_INTEGER_MAX), execution.replay_count)
+
+
+def is_wait_overdue(waitpoint: Waitpoint, now: int) -> bool:
+    """Return whether a handler is still suspended at the waitpoint although its wait has timed out."""
+    timeout_at = waitpoint.wait.timeout_at if waitpoint.wait else None
+    return waitpoint.state == WaitpointState.ACTIVE and timeout_at is not None and timeout_at < now
 
 
 def open_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> WaitpointToken:
@@ -131,10 +147,10 @@ def store_wait_request(work: Work, waitpoint: Waitpoint, binding: WaitpointBindi
         )
 
 
-def find_question(work: Work, execution: Execution, name: str, person: str) -> Waitpoint | None:
+def find_question(work: Work, execution: Execution, name: str, person: str, at: int) -> Waitpoint | None:
     """Return the waitpoint of the open question with this name or waitpoint id, or None.
 
-    If several questions match, choose the question that ``person`` may answer.
+    If several questions match, choose the question that ``person`` may answer at the time ``at``.
 
     Raises:
         InvalidInput: the person may answer several of them, and a guess could approve the wrong request.
@@ -144,7 +160,7 @@ def find_question(work: Work, execution: Execution, name: str, person: str) -> W
         for waitpoint in open_waitpoints(work, execution.execution_id, execution.open_waitpoint_ids)
         if (question := open_question(waitpoint)) and name in (question.name, waitpoint.waitpoint_id)
     ]
-    matches = [pair for pair in named if may_answer(pair[1], person, work.now)] or named[:1]
+    matches = [pair for pair in named if may_answer(pair[1], person, at)] or named[:1]
     if len(matches) > 1:
         ids = ", ".join(waitpoint.waitpoint_id for waitpoint, _ in matches)
         raise errors.InvalidInput(
@@ -173,6 +189,8 @@ def reopen_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> 
     if waitpoint.expires_at is not None:
         open_ms = waitpoint.expires_at - waitpoint.created_at
         waitpoint.expires_at = None if has_waited else min(work.now + open_ms, SAFE_INTEGER_MAX)
+    if waitpoint.lifetime is not None and waitpoint.lifetime.replay_count != execution.replay_count:
+        waitpoint.lifetime = _lifetime(work, execution, waitpoint.lifetime.duration_ms)
     waitpoint.state = WaitpointState.PENDING
     waitpoint.close_reason = ""
     waitpoint.closed_at = waitpoint.suspension_id = waitpoint.activated_at = None
@@ -214,6 +232,7 @@ def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> Cr
         created_at=work.now,
         expires_at=min(work.now + args.expires_in_ms, SAFE_INTEGER_MAX),
         payload_schema=args.payload_schema,
+        lifetime=_lifetime(work, execution, args.expires_in_ms) if args.expires_while_active else None,
     )
     token = open_waitpoint(work, execution, waitpoint)
     execution.last_mutation_at = work.now
@@ -282,18 +301,19 @@ def _token_keys(args: ReadWaitpointTokenArgs) -> tuple[Key, ...]:
     return key_for(Keyring, KEYRING_ID), key_for(Waitpoint, f"{args.execution_id}/{args.waitpoint_id}")
 
 
-@rule(ReadWaitpointTokenArgs, query=True, reads=_token_keys)
+@rule(ReadWaitpointTokenArgs, reads=_token_keys)
 def read_waitpoint_token(work: Work, args: ReadWaitpointTokenArgs) -> WaitpointToken | None:
     """Return the token of an open waitpoint, or None if the waitpoint is closed, expired or unknown.
 
-    Raises:
-        TokenExpired: the signing key is past its grace period or has been removed.
+    If its signing key is past its grace period or has been removed, the waitpoint gets a new token.
     """
     execution = work.execution(args.execution_id)
     waitpoint = find_waitpoint(work, args.execution_id, args.waitpoint_id)
     if waitpoint is None or waitpoint.state == WaitpointState.CLOSED or is_expired(waitpoint, work.now):
         return None
-    return token_of(keyring(work), execution.namespace, waitpoint, work.now)
+    if has_outlived(waitpoint, work.now):
+        return None
+    return valid_token(work, execution, waitpoint)
 
 
 @rule(ListPendingWaitpointsArgs, query=True)
