@@ -12,7 +12,7 @@ from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.records import KeyReservation, key_for
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.errors import IdempotencyConflict, LaneClosed, ReplayNotAllowed
+from flowfabric.errors import IdempotencyConflict, LaneClosed
 from tests.app.clients import stranger
 from tests.simulations import everywhere, on
 
@@ -225,16 +225,13 @@ async def test_a_flow_key_finds_its_flow_after_the_handlers_options_have_changed
 
 
 @everywhere
-async def test_a_replay_is_refused_while_another_open_run_has_its_key(ff, sim):
-    handler, options = ff.handler(ship), {"idempotency_key": "a", "key_window": 0}
-    first = await ff.submit(handler.bind("lamp", 2), **options)
+async def test_a_replay_leaves_its_key_to_the_run_that_has_it(ff, sim):
+    call, options = ff.handler(ship).bind("lamp", 2), {"idempotency_key": "a", "key_window": 0}
+    first = await ff.submit(call, **options)
     await first.result()
-    await first.replay()
     await sim.advance(60)
-    second = await ff.submit(handler.bind("lamp", 2), delay=60, **options)
-    with pytest.raises(ReplayNotAllowed, match="idempotency key"):
-        await first.replay()
-    assert await first.state() == "completed"
-    await second.result()
+    second = await ff.submit(call, delay=60, **options)
     await first.replay()
-    assert (await first.view()).generation == 2
+    await first.result()
+    assert (await first.view()).generation == 1
+    assert (await ff.submit(call, **options)).execution_id == second.execution_id

@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
-from flowfabric.core.records import ChildSuccess, Execution, KeyReservation
+from flowfabric.core.records import ChildSuccess, Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.corrections import (
@@ -30,7 +30,6 @@ from flowfabric.core.rules.shared.locks import (
 )
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker, reopen_execution
-from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
@@ -47,8 +46,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: checked in this
         order.
-        ReplayNotAllowed: the journal cannot be kept, a new input needs a lock, or another open execution
-            has the idempotency key.
+        ReplayNotAllowed: the journal cannot be kept, or a new input needs a lock.
         InvalidInput: see ``corrected_submission``.
         FlowAlreadyTerminal, DepsNotSatisfied: the execution's flow was cancelled, or its join would skip it
         again.
@@ -80,8 +78,6 @@ def replay(
     Nothing is changed if ``MaxReplaysExhausted`` or ``ReplayNotAllowed`` is raised.
     """
     _refuse_replay(execution, args)
-    if execution.idempotency_key and (execution.rollback is None or not args.keep_journal):
-        _refuse_taken_key(work, execution)
     if submission is not None and args.keep_journal:
         _refuse_unfinished_rollback(work, execution, submission)
     # An unfinished rollback may always continue: it writes no state, and its journal has the state it read.
@@ -145,18 +141,6 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
         raise errors.ReplayNotAllowed(
             "A rollback has undone the execution's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
-        )
-
-
-def _refuse_taken_key(work: Work, execution: Execution) -> None:
-    identity = key_reservation_identity(execution.namespace, execution.idempotency_key)
-    bound = work.read_unchecked(KeyReservation, identity)
-    other = None if bound is None else work.read_unchecked(Execution, bound.execution_id)
-    if other is not None and not is_terminal(other):
-        raise errors.ReplayNotAllowed(
-            f"The execution's idempotency key now belongs to {other.execution_id}, which has not ended. Wait "
-            "for that execution or cancel it, and then replay this one.",
-            execution_id=execution.execution_id,
         )
 
 
