@@ -6,7 +6,9 @@ import pytest
 
 from flowfabric import Every, Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
+from flowfabric.testing import simulate
 from tests.engine.losses import losing
+from tests.simulations import START
 
 
 @pytest.fixture(params=[None, Encrypt({"one": bytes(32)})], ids=["plain", "encrypted"])
@@ -114,3 +116,11 @@ async def test_a_scheduled_run_has_the_same_step_keys(ff, sim, charges):
     first, second = await twice(sim, charges)
     assert first
     assert first < second
+
+
+async def test_separate_stores_with_the_same_schedule_share_no_step_keys(ff, charges):
+    for _ in range(2):
+        async with simulate(ff, now=START) as sim:
+            await ff.create_schedule("billing", Every(60), "charge", "same")
+            await sim.advance(150)
+    assert len(dict(charges)) == len(charges) == 4

@@ -26,6 +26,11 @@ def seed_under(execution: Execution, *event: str | int) -> str:
     return _digest(own, *event)
 
 
+def scheduled_origin(store_id: str, execution_id: str) -> str:
+    """Return the origin of a scheduled run. Every store with the same schedule gives the run the same id."""
+    return _digest(store_id, execution_id)
+
+
 def key_seed_of(args: CreateExecutionArgs) -> str:
     """Return the seed of the step keys of a submission that has an origin, or ``""`` if it can have none.
 

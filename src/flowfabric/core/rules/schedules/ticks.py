@@ -31,8 +31,17 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.cron import local_time, scheduled_time, time_after, times_between
 from flowfabric.core.events import Event, Family
+from flowfabric.core.origins import scheduled_origin
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
-from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
+from flowfabric.core.records import (
+    KEYRING_ID,
+    Execution,
+    Keyring,
+    RunQueue,
+    Schedule,
+    ScheduleTemplate,
+    key_for,
+)
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
@@ -250,7 +259,7 @@ def submit_run(
 ) -> ScheduledRun:
     """Submit the run for a scheduled time. By default, its execution id is derived from that time.
 
-    Only a restore repeats a regular run, so its id is its origin. A backfill may reuse an id for new work.
+    Only a restore repeats a regular run, so only that has an origin. A backfill may reuse an id for new work.
 
     Raises:
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: see ``create_execution``.
@@ -279,10 +288,11 @@ def submit_run(
             submission = replace(submission, lock=stored.lock, is_handler_lock=stored.is_handler_lock)
         if declarations[0].computes_quota_key:
             submission = replace(submission, quota_key=stored.quota_key)
+    ring = work.read_constant(Keyring, KEYRING_ID) if is_regular else None
     submission = replace(
         submission,
         execution_id=run.execution_id,
-        origin=run.execution_id if is_regular else "",
+        origin="" if ring is None else scheduled_origin(ring.store_id, run.execution_id),
         tags=tags,
         call_digests=(),
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
