@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flowfabric import Every, Fatal, FlowFabric, Task
+from flowfabric import Batch, Debounce, Every, Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
 from flowfabric.testing import simulate
 from tests.engine.losses import losing
@@ -124,3 +124,20 @@ async def test_separate_stores_with_the_same_schedule_share_no_step_keys(ff, cha
             await ff.create_schedule("billing", Every(60), "charge", "same")
             await sim.advance(150)
     assert len(dict(charges)) == len(charges) == 4
+
+
+@pytest.mark.parametrize("overlap", [Debounce(1), Batch(5, within=1)], ids=["debounce", "batch"])
+async def test_only_a_run_that_can_be_merged_into_has_new_step_keys(ff, sim, charges, overlap):
+    @ff.handler(lock="a", overlap=overlap)
+    async def push(task: Task, items: list[str]) -> None:
+        await task.call("charge", items[0])
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        await task.call(push, ["attached"])
+        await task.submit(push, ["merged"], detach=True)
+
+    await ff.submit(parent, delay=1)
+    first, second = await twice(sim, charges)
+    assert len(first) == 2
+    assert [what for _, what in first & second] == ["attached"]

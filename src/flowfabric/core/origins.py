@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import without_marks
 
@@ -32,13 +31,10 @@ def scheduled_origin(store_id: str, execution_id: str) -> str:
 
 
 def key_seed_of(args: CreateExecutionArgs) -> str:
-    """Return the seed of the step keys of a submission that has an origin, or ``""`` if it can have none.
+    """Return the seed of the step keys of a submission that has an origin.
 
-    A repeated call with another input is other work, which a service must not take for a repetition. For the
-    same reason there is no seed if later submissions can change the input.
+    A repeated call with another input is other work, which a service must not take for a repetition.
     """
-    if args.overlap is not None and args.overlap.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
-        return ""
     content = compared_input(args.input_payload, args.payload_encoding)
     return _digest(args.namespace, args.origin, args.execution_kind, content)
 

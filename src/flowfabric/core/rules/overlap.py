@@ -313,7 +313,11 @@ def _create(
     )
     is_full = 0 < policy.size <= items
     due_at = min(max(start, behind + 1, work.now + (0 if is_full else policy.wait_ms)), SAFE_INTEGER_MAX)
-    execution = add_execution(work, replace(args, execution_id=_own_id(args), delay_until=due_at))
+    # Step keys that derive from the first input must not stand for the inputs that are merged in later.
+    origin = "" if policy.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH) else args.origin
+    execution = add_execution(
+        work, replace(args, execution_id=_own_id(args), delay_until=due_at, origin=origin)
+    )
     execution.overlap = use
     if not is_full:
         work.add(NewestRun(namespace=args.namespace, newest_id=use.newest_id, run_id=execution.execution_id))
