@@ -365,6 +365,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
         "is_detached_child",
         "submitter_fence",
         "origin",
+        "input_digest",
         "deadline_ms",
         "may_be_awaited",
     }

@@ -141,3 +141,28 @@ async def test_only_a_run_that_can_be_merged_into_has_new_step_keys(ff, sim, cha
     first, second = await twice(sim, charges)
     assert len(first) == 2
     assert [what for _, what in first & second] == ["attached"]
+
+
+@pytest.mark.parametrize(("later", "shared"), [([8, 0], 6), ([0, 16], 0)], ids=["reordered", "other"])
+async def test_step_keys_depend_on_the_items_of_a_set_and_not_on_their_order(ff, sim, charges, later, shared):
+    sets = [set(later), {0} | {8}]
+    assert list(sets[0]) != list(sets[1])
+
+    @ff.handler
+    async def order(task: Task, items: set[int], note: str = "") -> None:
+        await task.call("charge")
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        await task.call(order.bind(sets[-1], "note"))
+        await task.map(order, [sets[-1]])
+        await task.submit(order, sets[-1], detach=True)
+        await ff.submit(order, sets[-1])
+        await ff.submit("order", sets[-1], idempotency_key="key")
+        flow = ff.flow("one")
+        flow.add(order, sets[-1])
+        await ff.submit_flow(flow)
+
+    await ff.submit(parent, delay=1)
+    first, second = await twice(sim, charges, sets.pop)
+    assert (len(first), len(second), len(first & second)) == (6, 6, shared)

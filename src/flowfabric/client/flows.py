@@ -70,6 +70,7 @@ from flowfabric.engine.outages import reading_values
 from flowfabric.errors import FlowNotFound, FlowRunCancelled, FlowRunFailed, IdempotencyConflict, InvalidInput
 from flowfabric.handlers import BoundCall, require_handler, unbound
 from flowfabric.handlers.overlap import require_queued
+from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.arguments import refusal, require, require_one_input
 
@@ -359,8 +360,10 @@ class Flow:
             own_id = None if idempotency_key else sender.uuid()
             command, ids = await self.command(sender, submissions, idempotency_key, flow_id=own_id)
             members = (
-                msgspec.structs.replace(member, origin=_member_id(sender.uuid(), name))
-                for member, name in zip(command.executions, ids, strict=True)
+                msgspec.structs.replace(
+                    with_input_digest(member, part.value), origin=_member_id(sender.uuid(), name)
+                )
+                for member, part, name in zip(command.executions, self._parts, ids, strict=True)
             )
             command = msgspec.structs.replace(command, executions=tuple(members))
             if own_id is None:

@@ -28,12 +28,10 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.core.cron import local_time
-from flowfabric.core.payload_marks import ARGUMENTS, CLASS_TAG, UNSET, without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
-from flowfabric.core.rules.shared.idempotency import content_digest
 from flowfabric.handlers.overlap import require_queued
-from flowfabric.handlers.set_order import with_sorted_sets
+from flowfabric.handlers.set_order import input_digest
 from flowfabric.util.arguments import delay_ms, refusal, require
 
 if TYPE_CHECKING:
@@ -43,7 +41,6 @@ if TYPE_CHECKING:
     from flowfabric.client.runs import Run
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.base import Command
-    from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.engine.interface import AnyEngine, Clock
     from flowfabric.handlers import Handler
     from flowfabric.handlers.carried import CarriedVariables
@@ -275,7 +272,7 @@ async def schedule_creation(
         submission,
         carried_tags=tuple(from_context),
         uncompared_tags=tuple(tag for tag in from_context if tag in submission.uncompared_tags),
-        call_digests=(_input_digest(submission, value),),
+        call_digests=(input_digest(submission, value),),
     )
     return CreateScheduleArgs(
         namespace=namespace,
@@ -286,16 +283,6 @@ async def schedule_creation(
         inherited=_inherited(options),
         has_lock_function=not isinstance(handler, str) and not isinstance(handler.lock, (str, type(None))),
     )
-
-
-def _input_digest(submission: CreateExecutionArgs, value: Any) -> bytes:
-    """Return a digest of an input that ignores the order of its sets, but not its classes and time zones."""
-    payload, encoding = submission.input_payload, submission.payload_encoding or "json"
-    if encoding not in ("json", ARGUMENTS):
-        return content_digest((encoding, payload))
-    ordered = with_sorted_sets(value, payload, encoding) or without_marks(payload, encoding).strip()
-    marks = payload[len(payload.rstrip()) :], CLASS_TAG.findall(payload), payload.count(UNSET)
-    return content_digest((encoding, ordered, marks))
 
 
 def _inherited(options: SubmitOptions) -> tuple[str, ...]:

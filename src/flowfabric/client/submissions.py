@@ -42,7 +42,7 @@ from flowfabric.handlers import (
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
-from flowfabric.handlers.set_order import with_sorted_sets
+from flowfabric.handlers.set_order import with_input_digest, with_sorted_sets
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     USE_BIND,
@@ -367,6 +367,7 @@ class Submissions:
 
         async def create(sender: Sender) -> list[tuple[str, bool]]:
             commands = await self.creations(sender, handler, inputs, options)
+            commands = list(map(with_input_digest, commands, inputs))
             commands = with_own_keys(commands) if is_many else commands
             # Keeping a run whose id the handler has chosen would keep the handler from using that id again.
             if options.get("execution_id") is None:

@@ -151,6 +151,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
 
     If given, the step keys derive from it, and not from the execution's id and time of creation.
     """
+    input_digest: Annotated[bytes, Meta(max_length=256)] = b""
+    """What stands for the input in the step keys if it has a set, whose order differs between processes."""
     submitter_fence: LeaseFence | None = None
     """The lease of ``submitted_by``, with which a worker's token may submit a detached child in a batch."""
     may_be_awaited: bool = False

@@ -35,7 +35,7 @@ def key_seed_of(args: CreateExecutionArgs) -> str:
 
     A repeated call with another input is other work, which a service must not take for a repetition.
     """
-    content = compared_input(args.input_payload, args.payload_encoding)
+    content = args.input_digest or compared_input(args.input_payload, args.payload_encoding)
     return _digest(args.namespace, args.origin, args.execution_kind, content)
 
 

@@ -261,6 +261,8 @@ class Codecs:
                 given = replace(given, submission=await self._with_digests(given.submission))
         elif type(command) is CreateExecutionArgs and given.idempotency_key:
             given = await self._with_digests(given)
+        if self.hides and type(command) is CreateExecutionArgs and given.input_digest:
+            given = replace(given, input_digest=await self.digest(given.input_digest))
         if (field := _LISTED.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(given, field)])
             given = replace(given, **{field: listed})

@@ -4,13 +4,38 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
-from typing import Any, Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from flowfabric.codec.json_form import fields_of, split_array, split_object, write_json
-from flowfabric.core.payload_marks import ARGUMENTS, without_marks
+from flowfabric.core.payload_marks import ARGUMENTS, CLASS_TAG, UNSET, without_marks
+from flowfabric.core.rules.shared.idempotency import content_digest
 from flowfabric.handlers import BoundCall
 
+if TYPE_CHECKING:
+    from flowfabric.contracts.executions import CreateExecutionArgs
+
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+
+
+def with_input_digest(submission: CreateExecutionArgs, value: Any) -> CreateExecutionArgs:
+    """Add the ``input_digest`` to a handler's submission if its input has a set, sorted or not."""
+    with suppress(RecursionError):
+        if b"[" in submission.input_payload and _has_set(value):
+            return replace(submission, input_digest=input_digest(submission, value))
+    return submission
+
+
+def input_digest(submission: CreateExecutionArgs, value: Any) -> bytes:
+    """Return a digest of an input that ignores the order of its sets, but not its classes and time zones."""
+    payload, encoding = submission.input_payload, submission.payload_encoding or "json"
+    if encoding not in ("json", ARGUMENTS):
+        return content_digest((encoding, payload))
+    ordered = with_sorted_sets(value, payload, encoding) or without_marks(payload, encoding).strip()
+    marks = payload[len(payload.rstrip()) :], CLASS_TAG.findall(payload), payload.count(UNSET)
+    return content_digest((encoding, ordered, marks))
 
 
 def with_sorted_sets(value: Any, payload: bytes, encoding: str) -> bytes | None:
@@ -29,6 +54,16 @@ def with_sorted_sets(value: Any, payload: bytes, encoding: str) -> bytes | None:
     except (ValueError, RecursionError):
         return None
     return None if ordered == data else ordered
+
+
+def _has_set(value: Any) -> bool:
+    if isinstance(value, AbstractSet):
+        return True
+    if isinstance(value, BoundCall):
+        value = value.arguments
+    if not isinstance(value, (list, tuple)):
+        value = (value if isinstance(value, Mapping) else fields_of(value) or {}).values()
+    return any(_has_set(part) for part in value if type(part) not in _SCALARS)
 
 
 def _sorted(value: Any, data: bytes) -> bytes:

@@ -30,6 +30,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.roles import Role
 from flowfabric.handlers import unbound
+from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import current_lineage, is_inside_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
@@ -367,6 +368,7 @@ class Group:
         creations = await self._submissions.creations(
             runtime.leased, self._handler, self._inputs, self._options
         )
+        creations = list(map(with_input_digest, creations, self._inputs))
         if runtime.journal.correction is not None:
             await self._require_unmoved(runtime.journal.correction, creations)
         while offset is not None:
