@@ -598,6 +598,18 @@ async def test_waiting_replays_outlast_the_schedule_and_a_cancelled_replay(ff, s
     assert begun[3:] == [(8, 13)]
 
 
+@everywhere
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_allowing_overlap_starts_the_waiting_replays(ff, sim, begun, monkeypatch, is_paused):
+    monkeypatch.setattr("flowfabric.core.rules.schedules.ticks.RUNS_PER_TICK", 1)
+    schedule, _ = await replay_two_runs(ff, sim, "skip")
+    if is_paused:
+        await schedule.pause()
+    await schedule.change(Every(4 * HOUR, overlap="allow"))
+    await sim.advance(HOUR)
+    assert sorted(begun[3:]) == [(4, 12.25), (8, 12.25)]
+
+
 async def test_a_replay_beyond_the_waiting_limit_is_refused(ff, sim, begun, monkeypatch):
     monkeypatch.setattr("flowfabric.core.rules.schedules.replays.WAITING_REPLAYS_MAX", 1)
     with pytest.raises(errors.ReplayNotAllowed, match="may not overlap"):

@@ -47,6 +47,7 @@ from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.schedules.served import is_served, mark_served
+from flowfabric.core.rules.shared.transitions import unblock_replay
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
@@ -101,6 +102,12 @@ def tick(work: Work, schedule: Schedule) -> None:
     queue_due_times(work, schedule)
     overlaps = schedule.timing.overlap is Overlap.ALLOW
     schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps, is_regular=True)
+    if overlaps and schedule.waiting_replays:
+        for replay in work.read_all(Execution, schedule.waiting_replays[:RUNS_PER_TICK]):
+            if replay is not None and not is_terminal(replay):
+                unblock_replay(work, replay)
+        schedule.waiting_replays = schedule.waiting_replays[RUNS_PER_TICK:]
+        ready += len(schedule.waiting_replays)
     schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
     if ready or also_ready:
         # More runs are ready, so the next tick is due immediately. Use a different ``due_at`` than before,

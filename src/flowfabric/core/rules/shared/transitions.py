@@ -181,14 +181,19 @@ def _start_next_replay(work: Work, schedule: Schedule, ended_id: str) -> None:
         schedule.waiting_replays = schedule.waiting_replays[1:]
         if replay is not None and not is_terminal(replay):
             schedule.queue = replace(schedule.queue, running=(replay.execution_id,))
-            # A cancellation may have unblocked it already, for its rollback.
-            if any(blocker.kind is BlockerKind.SIBLINGS for blocker in replay.blockers):
-                replay = work.edit(replay)
-                remove_blocker(replay, BlockerKind.SIBLINGS)
-                mark_transition(work, replay)
-                if replay.rollback is None:
-                    replay.deadline_at = renewed_deadline(replay, work.now)
+            unblock_replay(work, replay)
             return
+
+
+def unblock_replay(work: Work, replay: Execution) -> None:
+    """Let a replay that has waited for its schedule start, and start its deadline."""
+    # A cancellation may have unblocked it already, for its rollback.
+    if any(blocker.kind is BlockerKind.SIBLINGS for blocker in replay.blockers):
+        replay = work.edit(replay)
+        remove_blocker(replay, BlockerKind.SIBLINGS)
+        mark_transition(work, replay)
+        if replay.rollback is None:
+            replay.deadline_at = renewed_deadline(replay, work.now)
 
 
 def cancel_children(
