@@ -610,6 +610,22 @@ async def test_allowing_overlap_starts_the_waiting_replays(ff, sim, begun, monke
     assert sorted(begun[3:]) == [(4, 12.25), (8, 12.25)]
 
 
+@everywhere
+@pytest.mark.parametrize(
+    ("is_cancelled", "expected"), [(False, [(-20, 2), (-4, 3)]), (True, [(-4, 2)])], ids=["run", "cancelled"]
+)
+async def test_a_replay_takes_turns_with_a_backfill(ff, sim, begun, is_cancelled, expected):
+    schedule = await ff.create_schedule("s", Every(8 * HOUR, overlap="queue"), "sweep", 1)
+    await schedule.backfill(START - 24 * HOUR, START - HOUR)
+    await sim.advance(1.5 * HOUR)
+    [run] = [one async for one in ff.runs(state="completed")]
+    await run.replay()
+    if is_cancelled:
+        await run.cancel()
+    await sim.advance(4 * HOUR)
+    assert begun == [(-20, 0), (-12, 1), *expected, (4, 4)]
+
+
 async def test_a_replay_beyond_the_waiting_limit_is_refused(ff, sim, begun, monkeypatch):
     monkeypatch.setattr("flowfabric.core.rules.schedules.replays.WAITING_REPLAYS_MAX", 1)
     with pytest.raises(errors.ReplayNotAllowed, match="may not overlap"):

@@ -1,7 +1,8 @@
 """Replays of a schedule's runs. Unless the schedule allows overlap, a replay waits for the open run.
 
-A replay that may start is listed in ``Schedule.queue.running``, so it is the previous run for the next
-scheduled time. The end of a run starts the next waiting replay; see ``shared.transitions``.
+A replay that may start is listed as running in both of the schedule's queues, so it is the previous run for
+the next scheduled time and for a backfill. The end of a run starts the next waiting replay; see
+``shared.transitions``.
 """
 
 from __future__ import annotations
@@ -37,16 +38,21 @@ def queue_in_schedule(work: Work, execution: Execution) -> None:
     schedule = work.read(Schedule, identity) if partition_of(own_id) == partition_of(identity) else None
     if schedule is None or schedule.ended or schedule.timing.overlap is Overlap.ALLOW:
         return
-    others = tuple(one for one in still_running(work, schedule.queue) if one != own_id)
-    if others and len(schedule.waiting_replays) >= WAITING_REPLAYS_MAX:
+    regular, backfilled = (
+        tuple(one for one in still_running(work, queue) if one != own_id)
+        for queue in (schedule.queue, schedule.backfill)
+    )
+    must_wait = bool(regular or backfilled)
+    if must_wait and len(schedule.waiting_replays) >= WAITING_REPLAYS_MAX:
         raise errors.ReplayNotAllowed(
             f"{WAITING_REPLAYS_MAX} replays are waiting for the schedule {schedule.name!r}, whose runs may "
             "not overlap. Replay this run when some of them have ended.",
             execution_id=own_id,
         )
     schedule = work.edit(schedule)
-    schedule.queue = RunQueue(schedule.queue.times, others or (own_id,))
-    if others:
+    schedule.queue = RunQueue(schedule.queue.times, regular if must_wait else (own_id,))
+    schedule.backfill = RunQueue(schedule.backfill.times, backfilled if must_wait else (own_id,))
+    if must_wait:
         schedule.waiting_replays += (own_id,)
         reason, detail = BlockingReason.WAITING_FOR_QUOTA, f"schedule {schedule.name}"
         add_blocker(execution, Blocker(kind=BlockerKind.SIBLINGS, reason=reason, detail=detail))

@@ -108,7 +108,9 @@ def tick(work: Work, schedule: Schedule) -> None:
                 unblock_replay(work, replay)
         schedule.waiting_replays = schedule.waiting_replays[RUNS_PER_TICK:]
         ready += len(schedule.waiting_replays)
-    schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
+    also_ready = 0
+    if not schedule.waiting_replays:
+        schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
     if ready or also_ready:
         # More runs are ready, so the next tick is due immediately. Use a different ``due_at`` than before,
         # because only a new index row wakes the background duty.

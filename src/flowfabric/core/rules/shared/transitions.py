@@ -157,6 +157,8 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
     if schedule is not None and schedule.waiting_replays:
         schedule = work.edit(schedule)
         _start_next_replay(work, schedule, execution.execution_id)
+        if schedule.backfill.times and not schedule.waiting_replays:
+            schedule.due_at = work.now
     if schedule is not None and schedule.is_deleted:
         others = {*schedule.queue.running, *schedule.backfill.running} - {execution.execution_id}
         if all(other is None or is_terminal(other) for other in work.read_all(Execution, sorted(others))):
@@ -173,7 +175,7 @@ def _start_next_replay(work: Work, schedule: Schedule, ended_id: str) -> None:
     schedule.waiting_replays = tuple(one for one in schedule.waiting_replays if one != ended_id)
     if schedule.timing.overlap is not Overlap.ALLOW and any(
         other is not None and not is_terminal(other)
-        for other in work.read_all(Execution, schedule.queue.running)
+        for other in work.read_all(Execution, schedule.queue.running + schedule.backfill.running)
     ):
         return
     while schedule.waiting_replays:
@@ -181,6 +183,8 @@ def _start_next_replay(work: Work, schedule: Schedule, ended_id: str) -> None:
         schedule.waiting_replays = schedule.waiting_replays[1:]
         if replay is not None and not is_terminal(replay):
             schedule.queue = replace(schedule.queue, running=(replay.execution_id,))
+            if schedule.timing.overlap is not Overlap.ALLOW:
+                schedule.backfill = replace(schedule.backfill, running=(replay.execution_id,))
             unblock_replay(work, replay)
             return
 
