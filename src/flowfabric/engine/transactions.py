@@ -107,7 +107,9 @@ class InlineEngine:
                 break
         else:
             raise errors.TransactionOutdated(_OUTDATED)
-        return await with_overlaps(self, None, requests, [request.answer for request in batch])
+        return await with_overlaps(
+            self, self.store, requests, [request.answer for request in batch], is_borrowed=True
+        )
 
     async def _refuse_unfit_inputs(self, commands: Sequence[object]) -> None:
         async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:

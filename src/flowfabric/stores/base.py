@@ -214,6 +214,11 @@ class Borrowed(RecordStore, Protocol):
     async def undo(self) -> None:
         """Roll back to the savepoint set by ``begin``. This is harmless if the transaction has ended."""
 
+    async def read_index(
+        self, index: str, scope: str, *, limit: int, descending: bool
+    ) -> list[tuple[int, str]]:
+        """Return the first or last rows of an index scope, as the transaction sees them."""
+
 
 class Store(RecordStore, Protocol):
     """Storage for records, indexes, events and stream frames.

@@ -6,9 +6,11 @@ from typing import Any
 import pytest
 
 import flowfabric.client.runs as run_module
-from flowfabric import FlowFabric, Run, errors
+from flowfabric import Debounce, FlowFabric, Run, errors
 from flowfabric.codec import Unencodable
+from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.states import PublicState
+from flowfabric.engine.ids import new_execution_id
 from flowfabric.engine.notifications import watches
 from flowfabric.worker import worker
 from tests.client.transactions.conftest import with_handlers
@@ -212,3 +214,15 @@ async def test_another_namespace_stays_out_of_reach(place: Place, app: FlowFabri
     await party.begin()
     with pytest.raises(errors.ExecutionNotFound):
         await party.signal(run, "review", "yes")
+
+
+async def test_a_debounced_input_is_not_merged_past_a_queued_run(app: FlowFabric, party: Party) -> None:
+    options: dict[str, Any] = {"lock": "document", "overlap": Debounce(600, at_most=600)}
+    first = await app.submit("double", 0, **options)
+    ids = iter(new_execution_id, None)
+    elsewhere = next(one for one in ids if partition_of(one) != partition_of(first.execution_id))
+    await app.submit("double", 1, lock="document", overlap="queue", execution_id=elsewhere)
+    await party.begin()
+    runs = [await party.submit("double", number, **options) for number in (2, 3)]
+    await party.commit()
+    assert runs[0].execution_id == runs[1].execution_id != first.execution_id

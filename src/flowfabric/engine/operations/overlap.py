@@ -6,7 +6,7 @@ therefore goes to the ordinary rule first, which raises ``NeedsOverlap``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CancelExecutionArgs
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.core.work import Envelope
     from flowfabric.engine.operations.submissions import Decider
-    from flowfabric.stores.base import Store
+    from flowfabric.stores.base import Borrowed, Store
 
 NEWEST_ROWS: Final = 8
 """The number of open executions that ``skip`` and ``Debounce`` consider, from the newest one."""
@@ -34,14 +34,16 @@ PAGE: Final = 500
 
 async def with_overlaps(
     engine: Decider,
-    store: Store | None,
+    store: Store | Borrowed,
     requests: Sequence[tuple[Command[Any], Envelope]],
     results: list[Any],
+    *,
+    is_borrowed: bool = False,
 ) -> list[Any]:
     """Replace each ``NeedsOverlap`` among the results of some requests by the submission's outcome.
 
-    Without a ``store``, as in a user's transaction, no index is read. Only the newest execution that was
-    submitted with an overlap policy is then found.
+    In a user's transaction (``is_borrowed``), only ``Debounce`` reads the index, which it needs to keep its
+    inputs in order. The other policies find only the newest execution that was submitted with a policy.
     """
     waiting = [index for index, result in enumerate(results) if type(result) is NeedsOverlap]
     if not waiting:
@@ -52,7 +54,8 @@ async def with_overlaps(
         for index in waiting:
             submission = results[index].submission
             scope = locked_scope(submission.namespace, submission.lock, submission.execution_kind)
-            if store is not None and (scope, submission.overlap.action) not in found:
+            reads_index = not is_borrowed or submission.overlap.action is OverlapAction.DEBOUNCE
+            if reads_index and (scope, submission.overlap.action) not in found:
                 found[scope, submission.overlap.action] = await _open_ids(store, scope, submission)
             open_ids = found.get((scope, submission.overlap.action), ())
             commands.append(
@@ -66,13 +69,13 @@ async def with_overlaps(
     return results
 
 
-async def _open_ids(store: Store, scope: str, submission: CreateExecutionArgs) -> tuple[str, ...]:
+async def _open_ids(store: Store | Borrowed, scope: str, submission: CreateExecutionArgs) -> tuple[str, ...]:
     assert submission.overlap is not None
     if submission.overlap.action in (OverlapAction.SKIP, OverlapAction.DEBOUNCE):
         return tuple(members(await store.read_index(LOCKED, scope, limit=NEWEST_ROWS, descending=True)))
     ids: list[str] = []
     if submission.overlap.action is OverlapAction.CANCEL:
-        async for rows in index_pages(store, LOCKED, scope, PAGE):
+        async for rows in index_pages(cast("Store", store), LOCKED, scope, PAGE):
             ids += members(rows)
             if len(rows) < PAGE:
                 break

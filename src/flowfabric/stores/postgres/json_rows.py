@@ -23,10 +23,12 @@ _NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 TEXTS: Final = "text[]"
 TEXT: Final = "text"
 DATA: Final = "bytea"
+BIGINT: Final = "bigint"
 
 _READERS: Final = {
     TEXTS: "ARRAY(SELECT jsonb_array_elements_text({0}))",
     TEXT: "({0} #>> '{{}}')",
+    BIGINT: "({0} #>> '{{}}')::bigint",
     DATA: "decode({0} #>> '{{}}', 'base64')",
 }
 """For each SQL type, the expression that converts an element of the JSON parameter array to that type."""

@@ -32,6 +32,7 @@ from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.connections import quoted
 from flowfabric.stores.postgres.errors import server_error
 from flowfabric.stores.postgres.json_rows import (
+    BIGINT,
     DATA,
     TEXT,
     TEXTS,
@@ -137,6 +138,15 @@ class BorrowedDatabase:
             values = [values_as_text(versions), self._lock_timeout_ms]
             await self._rows(self._statements.require_current, (TEXT, TEXT), ("is_current",), values)
         return loaded
+
+    async def read_index(
+        self, index: str, scope: str, *, limit: int, descending: bool
+    ) -> list[tuple[int, str]]:
+        sql, values = self._statements.read_index(
+            index, scope, after=None, upto=None, limit=limit, descending=descending
+        )
+        rows = await self._rows(sql, (TEXT, TEXT, BIGINT), ("sort", "member"), values)
+        return [(sort, member) for sort, member in rows]
 
     async def commit(self, commit: Commit) -> int:
         notifies = self._settings.listen and not self._client.will_be_prepared()

@@ -149,6 +149,13 @@ class BorrowedFile:
     async def load(self, keys: Iterable[Key]) -> Loaded:
         return records.load_records(self._connection, keys, self._clock)
 
+    async def read_index(
+        self, index: str, scope: str, *, limit: int, descending: bool
+    ) -> list[tuple[int, str]]:
+        return records.read_index(
+            self._connection, index, scope, after=None, upto=None, limit=limit, descending=descending
+        )
+
     async def commit(self, commit: Commit) -> int:
         return records.apply_commit(self._connection, commit, self._clock)
 
