@@ -132,6 +132,8 @@ class LockWaiter(Record):
     lock_id: str
     ticket: str
     due_since: int
+    input_order: tuple[int, str] = (0, "")
+    """The order among the runs that became due together because they queue behind a debounced run."""
     previous: str = ""
     next: str = ""
 

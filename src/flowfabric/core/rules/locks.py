@@ -162,11 +162,15 @@ def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int
         lock.holder, lock.granting_at = ticket, work.now
         return
     before, after = _waiter(work, lock, lock.last), None
+    waiter = LockWaiter(namespace=lock.namespace, lock_id=lock.identity, ticket=ticket, due_since=due_since)
+    if (use := execution.overlap) is not None and use.earlier_ids:
+        waiter.input_order = use.input_order
     for _ in range(OVERTAKEN_MAX):
-        if before is None or before.due_since <= due_since:
+        if before is None or before.due_since < due_since:
+            break
+        if before.due_since == due_since and not (0, "") < waiter.input_order < before.input_order:
             break
         before, after = _waiter(work, lock, before.previous), before
-    waiter = LockWaiter(namespace=lock.namespace, lock_id=lock.identity, ticket=ticket, due_since=due_since)
     work.read_new(LockWaiter, waiter.identity)
     work.add(waiter)
     _link(work, lock, before, waiter)
