@@ -14,7 +14,7 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.schedules import Overlap
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.records import Blocker, RunQueue, Schedule, schedule_identity
-from flowfabric.core.rules.schedules.ticks import still_running
+from flowfabric.core.rules.schedules.ticks import QUEUE_MAX, still_running
 from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Execution
     from flowfabric.core.work import Work
 
-WAITING_REPLAYS_MAX: Final = 1_000
+WAITING_REPLAYS_MAX: Final = QUEUE_MAX
 
 
 def queue_in_schedule(work: Work, execution: Execution) -> None:
