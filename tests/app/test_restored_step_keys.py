@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
-from flowfabric import Every, Fatal, FlowFabric, Task
+from flowfabric import Batch, Debounce, Every, Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
+from flowfabric.testing import simulate
 from tests.engine.losses import losing
+from tests.simulations import START
 
 
 @pytest.fixture(params=[None, Encrypt({"one": bytes(32)})], ids=["plain", "encrypted"])
@@ -114,3 +116,53 @@ async def test_a_scheduled_run_has_the_same_step_keys(ff, sim, charges):
     first, second = await twice(sim, charges)
     assert first
     assert first < second
+
+
+async def test_separate_stores_with_the_same_schedule_share_no_step_keys(ff, charges):
+    for _ in range(2):
+        async with simulate(ff, now=START) as sim:
+            await ff.create_schedule("billing", Every(60), "charge", "same")
+            await sim.advance(150)
+    assert len(dict(charges)) == len(charges) == 4
+
+
+@pytest.mark.parametrize("overlap", [Debounce(1), Batch(5, within=1)], ids=["debounce", "batch"])
+async def test_only_a_run_that_can_be_merged_into_has_new_step_keys(ff, sim, charges, overlap):
+    @ff.handler(lock="a", overlap=overlap)
+    async def push(task: Task, items: list[str]) -> None:
+        await task.call("charge", items[0])
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        await task.call(push, ["attached"])
+        await task.submit(push, ["merged"], detach=True)
+
+    await ff.submit(parent, delay=1)
+    first, second = await twice(sim, charges)
+    assert len(first) == 2
+    assert [what for _, what in first & second] == ["attached"]
+
+
+@pytest.mark.parametrize(("later", "shared"), [([8, 0], 6), ([0, 16], 0)], ids=["reordered", "other"])
+async def test_step_keys_depend_on_the_items_of_a_set_and_not_on_their_order(ff, sim, charges, later, shared):
+    sets = [set(later), {0} | {8}]
+    assert list(sets[0]) != list(sets[1])
+
+    @ff.handler
+    async def order(task: Task, items: set[int], note: str = "") -> None:
+        await task.call("charge")
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        await task.call(order.bind(sets[-1], "note"))
+        await task.map(order, [sets[-1]])
+        await task.submit(order, sets[-1], detach=True)
+        await ff.submit(order, sets[-1])
+        await ff.submit("order", sets[-1], idempotency_key="key")
+        flow = ff.flow("one")
+        flow.add(order, sets[-1])
+        await ff.submit_flow(flow)
+
+    await ff.submit(parent, delay=1)
+    first, second = await twice(sim, charges, sets.pop)
+    assert (len(first), len(second), len(first & second)) == (6, 6, shared)

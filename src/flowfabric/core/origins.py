@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import without_marks
 
@@ -26,15 +25,17 @@ def seed_under(execution: Execution, *event: str | int) -> str:
     return _digest(own, *event)
 
 
-def key_seed_of(args: CreateExecutionArgs) -> str:
-    """Return the seed of the step keys of a submission that has an origin, or ``""`` if it can have none.
+def scheduled_origin(store_id: str, execution_id: str) -> str:
+    """Return the origin of a scheduled run. Every store with the same schedule gives the run the same id."""
+    return _digest(store_id, execution_id)
 
-    A repeated call with another input is other work, which a service must not take for a repetition. For the
-    same reason there is no seed if later submissions can change the input.
+
+def key_seed_of(args: CreateExecutionArgs) -> str:
+    """Return the seed of the step keys of a submission that has an origin.
+
+    A repeated call with another input is other work, which a service must not take for a repetition.
     """
-    if args.overlap is not None and args.overlap.action in (OverlapAction.DEBOUNCE, OverlapAction.BATCH):
-        return ""
-    content = compared_input(args.input_payload, args.payload_encoding)
+    content = args.input_digest or compared_input(args.input_payload, args.payload_encoding)
     return _digest(args.namespace, args.origin, args.execution_kind, content)
 
 

@@ -31,13 +31,23 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.cron import local_time, scheduled_time, time_after, times_between
 from flowfabric.core.events import Event, Family
+from flowfabric.core.origins import scheduled_origin
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
-from flowfabric.core.records import Execution, RunQueue, Schedule, ScheduleTemplate, key_for
+from flowfabric.core.records import (
+    KEYRING_ID,
+    Execution,
+    Keyring,
+    RunQueue,
+    Schedule,
+    ScheduleTemplate,
+    key_for,
+)
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.schedules.served import is_served, mark_served
+from flowfabric.core.rules.shared.transitions import unblock_replay
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
@@ -92,7 +102,15 @@ def tick(work: Work, schedule: Schedule) -> None:
     queue_due_times(work, schedule)
     overlaps = schedule.timing.overlap is Overlap.ALLOW
     schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps, is_regular=True)
-    schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
+    if overlaps and schedule.waiting_replays:
+        for replay in work.read_all(Execution, schedule.waiting_replays[:RUNS_PER_TICK]):
+            if replay is not None and not is_terminal(replay):
+                unblock_replay(work, replay)
+        schedule.waiting_replays = schedule.waiting_replays[RUNS_PER_TICK:]
+        ready += len(schedule.waiting_replays)
+    also_ready = 0
+    if not schedule.waiting_replays:
+        schedule.backfill, also_ready = _submit_queued(work, schedule, schedule.backfill, overlaps=False)
     if ready or also_ready:
         # More runs are ready, so the next tick is due immediately. Use a different ``due_at`` than before,
         # because only a new index row wakes the background duty.
@@ -250,7 +268,7 @@ def submit_run(
 ) -> ScheduledRun:
     """Submit the run for a scheduled time. By default, its execution id is derived from that time.
 
-    Only a restore repeats a regular run, so its id is its origin. A backfill may reuse an id for new work.
+    Only a restore repeats a regular run, so only that has an origin. A backfill may reuse an id for new work.
 
     Raises:
         LaneClosed, BudgetNotFound, QuotaPolicyNotFound: see ``create_execution``.
@@ -279,10 +297,11 @@ def submit_run(
             submission = replace(submission, lock=stored.lock, is_handler_lock=stored.is_handler_lock)
         if declarations[0].computes_quota_key:
             submission = replace(submission, quota_key=stored.quota_key)
+    ring = work.read_constant(Keyring, KEYRING_ID) if is_regular else None
     submission = replace(
         submission,
         execution_id=run.execution_id,
-        origin=run.execution_id if is_regular else "",
+        origin="" if ring is None else scheduled_origin(ring.store_id, run.execution_id),
         tags=tags,
         call_digests=(),
         delay_until=min(work.now + template.delay_ms, SAFE_INTEGER_MAX),
