@@ -276,7 +276,8 @@ async def test_branches_nested_steps_and_the_rollback_are_rows_below_rows(start,
             raise Fatal("declined")
 
         await task.gather(book("bed"), book("seat"))
-        await tick()
+        for _ in range(2_000):  # The start of a failed step is computed from its real duration.
+            await tick()
         await task.step("pay", pay)
 
     page = await visit(await start(trip))
