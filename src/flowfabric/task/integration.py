@@ -24,6 +24,7 @@ from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.journal.failures import ReturnedFailures
 from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.journal.turns import Turns
 from flowfabric.task.journal.variants import Nature, Traits, Variant, Variants
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ __all__ = [
     "Nature",
     "PaidCall",
     "Traits",
+    "Turns",
     "UnrecordedAnswer",
     "Variant",
     "beside_paid_calls",
@@ -83,6 +85,10 @@ class Integration:
         """
         variants = self.shared(Variants, self._runtime.journal, nature_of)
         return await variants.choose(f"{name} {alike}", traits, has_effect=has_effect)
+
+    def turns(self, is_limit: Callable[[str], bool], is_tool: Callable[[str], bool]) -> Turns:
+        """Return the checker that keeps an agent's tool calls in their turns."""
+        return self.shared(Turns, self._runtime.journal, is_limit, is_tool)
 
     def shared(self, cls: type[T], *arguments: Any) -> T:
         """Return this run's instance of a class, which is built with the arguments on first use."""

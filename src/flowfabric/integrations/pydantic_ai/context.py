@@ -4,7 +4,8 @@ An agent is handler code, so the events of its asyncio tasks are ordered like th
 tasks change between versions of Pydantic AI, so they do not appear in journal names:
 
 - Model requests belong to the branch that runs the agent.
-- Each tool call is a branch, named after the tool and its index among the response's calls of that tool.
+- Each tool call is a branch, named after its turn, the tool, and its index among the response's calls of
+  that tool. The first turn's name is omitted.
 - Store formats 1 and 2 have no such branches. In executions that were started under those formats, tools
   still run one at a time.
 """
@@ -22,8 +23,11 @@ from pydantic_ai.messages import ModelResponse
 
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.task import Task
-from flowfabric.task.integration import Integration
+from flowfabric.task.integration import Integration, Turns
 from flowfabric.util.blocks import transparent_context
+
+END_SUFFIX: Final = "__end"
+"""The suffix of the step that ends an agent's last turn."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +52,12 @@ class AgentContext:
     def has_old_names(self) -> bool:
         """Whether the execution started under store format 1 or 2."""
         return Integration(self.task).has_old_branches
+
+    @property
+    def turns(self) -> Turns | None:
+        """The agents' turns, or None if concurrent agents may share a branch, so that their turns overlap."""
+        run = Integration(self.task)
+        return run.turns(_ends_turn, _is_tool_call) if run.is_in_order and not self.has_old_names else None
 
 
 _context: Final[ContextVar[AgentContext | None]] = ContextVar("flowfabric_agent", default=None)
@@ -101,9 +111,10 @@ def tool_call_branch(ctx: RunContext[Any] | None) -> Generator[bool, None, None]
     if ctx is None or position is None or context.tool_call == (ctx.run_id, ctx.tool_call_id):
         yield False
         return
+    turn = "" if (turns := context.turns) is None else turns.prefix()
     with (
         using(replace(context, tool_call=(ctx.run_id, ctx.tool_call_id))),
-        Integration(context.task).framework_branch(_is_agent_loop, segment=f"tool {position}"),
+        Integration(context.task).framework_branch(_is_agent_loop, segment=f"{turn}tool {position}"),
     ):
         yield True
 
@@ -124,6 +135,14 @@ def _position_of_call(ctx: RunContext[Any]) -> str | None:
             return f"{call.tool_name}/{names.count(call.tool_name)}"
         names.append(call.tool_name)
     return None
+
+
+def _ends_turn(step_name: str) -> bool:
+    return "__model.request" in step_name or step_name.endswith(END_SUFFIX)
+
+
+def _is_tool_call(step_name: str) -> bool:
+    return ".call_tool" in step_name
 
 
 def _is_agent_loop(module: str) -> bool:

@@ -40,6 +40,7 @@ from flowfabric.integrations.pydantic_ai.context import (
 from flowfabric.integrations.pydantic_ai.external_events import SignalWaiter
 from flowfabric.integrations.pydantic_ai.output import needs_step, process_in_step
 from flowfabric.integrations.pydantic_ai.steps import StepBackend, marking_final_errors
+from flowfabric.integrations.pydantic_ai.turns import record_end
 from flowfabric.reruns.activity import GRACE_S
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import engine_code
@@ -136,7 +137,11 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
                 if context.has_old_names:
                     stack.enter_context(Agent.parallel_tool_call_execution_mode("sequential"))
                     stack.enter_context(agent_branch("run" if context.is_in_step else ""))
-            return await super().wrap_run(ctx, handler=handler)
+            result = await super().wrap_run(ctx, handler=handler)
+            # An output tool's call has a step of its own, but the last response's other calls may have none.
+            if context is not None and len(result.response.tool_calls) > bool(result._output_tool_name):
+                await record_end(self.name)
+            return result
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, args: dict[str, Any], handler: WrapToolExecuteHandler, **call: Any

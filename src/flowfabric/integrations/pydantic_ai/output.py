@@ -26,6 +26,7 @@ from flowfabric.integrations.pydantic_ai.context import current_context, tool_ca
 from flowfabric.integrations.pydantic_ai.error_data import attach, detach
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
+from flowfabric.integrations.pydantic_ai.turns import check_tool
 from flowfabric.task.integration import is_recordable, return_type
 
 T = TypeVar("T")
@@ -61,6 +62,7 @@ async def process_in_step(
 
     async def step() -> Any:
         """Return a list containing the output, or an empty list if the output cannot be recorded."""
+        before_running()
         with marking_final_errors(), using(replace(current_context(), is_in_step=True)), usage.measuring():
             try:
                 processed[:] = [await process()]
@@ -82,6 +84,7 @@ async def process_in_step(
 
     step.__annotations__["return"] = returns | _WithUsage[returns]  # type: ignore[valid-type]
     with tool_call_branch(ctx):
+        before_running = check_tool(name, ctx)
         try:
             recorded = await current_context().task.step(name, step)
         except Exception as error:

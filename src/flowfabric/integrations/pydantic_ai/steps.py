@@ -41,6 +41,7 @@ from pydantic_ai.exceptions import (
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
+from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
 from flowfabric.task.integration import Integration, PaidCall
 from flowfabric.util.blocks import transparent_context
 
@@ -92,8 +93,10 @@ class StepBackend(JournalCallableOperationBackend[None]):
         """Return an operation's recorded result, or run the operation and record its result."""
         context, has_run = current_context(), False
         params = _params.get()
-        usage = StepUsage([_context_in(params)[1]])
+        ctx = _context_in(params)[1]
+        usage = StepUsage([ctx])
         meter = _meter_for(operation_id, params, usage)
+        before_running = check_tool(name, ctx if isinstance(operation_id, ToolsetCallToolId) else None)
 
         async def measured() -> Any:
             with usage.measuring():
@@ -101,6 +104,7 @@ class StepBackend(JournalCallableOperationBackend[None]):
 
         async def step() -> Any:
             nonlocal has_run
+            before_running()
             has_run = True
             with (
                 marking_final_errors(),
@@ -116,7 +120,8 @@ class StepBackend(JournalCallableOperationBackend[None]):
             return {_ADDED_USAGE: usage.added, "result": result} if usage.added else result
 
         try:
-            recorded = await context.task.step(name, step)
+            is_request = isinstance(operation_id, ModelRequestId)
+            recorded = await (turn_step(name, step) if is_request else context.task.step(name, step))
         except Exception as error:
             usage.add_from(error)
             raise

@@ -29,7 +29,7 @@ from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Mapping, Sequence
+    from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.core.roles import JournalKey
@@ -193,6 +193,13 @@ class JournalGuard:
             and not any(start <= entry.recorded_at <= end for start, end in detours)
         ]
 
+    def with_detours(self) -> Iterator[tuple[JournalEntry, bool]]:
+        """Yield the entries, each with whether it is a reaction to a failure that may pass."""
+        detours = _detours(self._entries)
+        for entry in self._entries:
+            is_detour = any(start <= entry.recorded_at <= end for start, end in detours)
+            yield entry, is_detour or entry.ordinal in self.failed_cleanups.get(entry.name, ())
+
     def has_unreached_since(self, instant: int) -> bool:
         """Return whether the journal has a call that this run has not made yet.
 
@@ -304,11 +311,8 @@ class JournalGuard:
     def _recorded(self) -> dict[str, deque[tuple[JournalKey, Role]]]:
         """A queue of required calls for each branch path. Calls that this run has reached are dropped."""
         recorded: dict[str, deque[tuple[JournalKey, Role]]] = defaultdict(deque)
-        detours = _detours(self._entries)
-        for entry in self._entries:
+        for entry, is_detour in self.with_detours():
             role, own_path = role_of(entry), _path_of(entry)
-            is_detour = any(start <= entry.recorded_at <= end for start, end in detours)
-            is_detour = is_detour or entry.ordinal in self.failed_cleanups.get(entry.name, ())
             if role in roles.REQUIRED and own_path is not None and not is_detour:
                 for path, journal_key in _with_groups((entry.name, entry.ordinal), own_path):
                     recorded[path].append((journal_key, role if path == own_path else Role.STEP))
