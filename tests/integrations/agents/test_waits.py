@@ -2,8 +2,10 @@
 
 import json
 from datetime import timedelta
+from typing import Annotated
 
 import pytest
+from pydantic import AfterValidator, BaseModel
 from pydantic_ai import Agent, DeferredToolResults
 from pydantic_ai.capabilities import HandleDeferredToolCalls, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelRateLimitError
@@ -51,6 +53,56 @@ async def test_an_approver_may_edit_the_arguments_of_a_tool_call(ff, sim):
     assert approval.schema["properties"]["arguments"]["required"] == ["item"]
     await run.approve("pay", by="ada", arguments={"item": "b"})
     assert await run.result() == "paid-b"
+
+
+Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Refund(BaseModel):
+    amount: Cents
+    memo: str = "goodwill"
+
+
+def refunding(paid, *, takes_model):
+    async def model(messages, info):
+        call = ToolCallPart("refund", {"amount": 12, "memo": "a"})
+        return ModelResponse([TextPart("done") if messages[1:] else call])
+
+    async def of_fields(amount: Cents, memo: str) -> None:
+        paid.append((amount, memo))
+
+    async def of_model(refund: Refund) -> None:
+        paid.append((refund.amount, refund.memo))
+
+    agent = Agent(FunctionModel(model), name="shop", capabilities=[FlowFabricDurability()])
+    agent.tool_plain(name="refund", requires_approval=True)(of_model if takes_model else of_fields)
+    return agent
+
+
+@pytest.mark.parametrize("journal_format", [3, 4])
+@pytest.mark.parametrize("takes_model", [False, True])
+async def test_an_edit_leaves_the_other_arguments_as_they_were_shown(
+    ff, sim, monkeypatch, *, takes_model, journal_format
+):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    paid = []
+    run = await submit(ff, refunding(paid, takes_model=takes_model), approval={"editable": True})
+    await sim.settle()
+    await run.approve("refund", by="ada", arguments={"amount": 1200, "memo": "b"})
+    await run.result()
+    assert paid == [(1200, "b")]
+
+
+@pytest.mark.parametrize("takes_model", [False, True])
+async def test_an_edit_that_validation_changes_is_asked_about_again(ff, sim, *, takes_model):
+    paid = []
+    run = await submit(ff, refunding(paid, takes_model=takes_model), approval={"editable": True})
+    for shown, edit in [(1200, 1000), (100_000, 10), (1000, 1000)]:
+        await sim.settle()
+        assert [one.arguments async for one in ff.approvals()] == [{"amount": shown, "memo": "a"}]
+        await run.approve("refund", by="ada", arguments={"amount": edit, "memo": "a"})
+    await run.result()
+    assert paid == [(1000, "a")]
 
 
 @pytest.mark.parametrize("body", ["wörd\n" * 20_000, [{"row": row} for row in range(5_000)]], ids=type)

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
-from pydantic_ai import DeferredToolRequests, DeferredToolResults, ToolApproved, ToolDefinition, ToolDenied
+from pydantic import ValidationError
+from pydantic_ai import (
+    DeferredToolRequests,
+    DeferredToolResults,
+    ModelRetry,
+    RunContext,
+    ToolApproved,
+    ToolDenied,
+)
+from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.messages import ToolCallPart
+from pydantic_core import to_jsonable_python
 
 from flowfabric.codec import encode_value
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, TEXT_CHARS_MAX
@@ -17,29 +27,47 @@ from flowfabric.integrations.pydantic_ai.streaming import emit_text
 from flowfabric.task.base import runtime_of, step_options_of
 from flowfabric.task.calls.approvals import ApprovalWait
 from flowfabric.task.calls.call_questions import CallQuestion, question_text
+from flowfabric.task.integration import Integration
 
 _ARGUMENTS: Final = uuid.UUID("5d0f6c1b-8f0b-4a55-9a7e-3c1f0e6b2d94")
 
 
-async def wait_for_approvals(
-    requests: DeferredToolRequests, tools: Mapping[str, ToolDefinition]
-) -> DeferredToolResults:
+async def wait_for_approvals(requests: DeferredToolRequests, ctx: RunContext[Any]) -> DeferredToolResults:
     """Request approval for all the tool calls of a model response together, and wait for every decision."""
     context, calls = current_context(), requests.approvals
+    has_old_journal = Integration(context.task).has_old_journal
 
     async def decide(call: ToolCallPart) -> bool | ToolApproved | ToolDenied:
-        options, name = dict(context.approval), call.tool_name
-        editable, whole = options.pop("editable", False), _json(requests.validated_args[call.tool_call_id])
-        if "question" not in options:
-            options["question"] = await _question(name, whole)
-        schema = tools[name].parameters_json_schema if name in tools else {}
-        asked = CallQuestion(whole.encode(), schema, lambda data, _: json.loads(data), editable=editable)
-        fits = len(whole) <= ARGUMENTS_CHARS_MAX
-        wait = ApprovalWait(runtime_of(context.task), name, call=asked if fits else None, **options)
-        decision = await wait.decision(step_options_of(context.task))
-        if not decision.approved:
-            return ToolDenied(getattr(decision.answers[-1].payload, "comment", "") or "Refused.")
-        return asked.data == whole.encode() or ToolApproved(override_args=json.loads(asked.shown))
+        name, validated = call.tool_name, requests.validated_args[call.tool_call_id]
+        schema = ctx.tools[name].parameters_json_schema if name in ctx.tools else {}
+        parameter, override = _model_parameter(ctx, name), None
+        while True:
+            options, whole = dict(context.approval), _json(validated)
+            editable = options.pop("editable", False)
+            if "question" not in options:
+                options["question"] = await _question(name, whole)
+            # An old journal's question must stay the same, or it would be asked again.
+            shown = _json(_unwrapped(validated, parameter)) if editable and not has_old_journal else whole
+            asked = CallQuestion(shown.encode(), schema, lambda data, _: json.loads(data), editable=editable)
+            fits = len(whole) <= ARGUMENTS_CHARS_MAX
+            wait = ApprovalWait(runtime_of(context.task), name, call=asked if fits else None, **options)
+            decision = await wait.decision(step_options_of(context.task))
+            if not decision.approved:
+                return ToolDenied(getattr(decision.answers[-1].payload, "comment", "") or "Refused.")
+            if asked.data == shown.encode():
+                return override is None or ToolApproved(override_args=override)
+
+            # Pydantic AI validates the edit, so it must get unchanged values as the model has sent them.
+            edit = json.loads(asked.shown)
+            approved = _unwrapped(edit, parameter) if has_old_journal else edit
+            sent = call.args_as_dict() if override is None else override
+            if parameter not in schema.get("properties", {}):
+                sent = _unwrapped(sent, parameter)
+            override = _with_edit(sent, _unwrapped(json.loads(whole), parameter), approved)
+            effective = None if has_old_journal else await _validated(ctx, replace(call, args=override))
+            if effective is None or _includes(_unwrapped(effective, parameter), approved):
+                return ToolApproved(override_args=override)
+            validated = effective  # The tool would get other values than the approved ones, so ask again.
 
     if len(calls) == 1 or context.has_old_names:
         decisions = [await decide(call) for call in calls]
@@ -48,6 +76,62 @@ async def wait_for_approvals(
     return DeferredToolResults(
         approvals={call.tool_call_id: decision for call, decision in zip(calls, decisions, strict=True)}
     )
+
+
+def _model_parameter(ctx: RunContext[Any], name: str) -> str | None:
+    """Return the name of a tool's only parameter, if the tool's schema has that parameter's fields."""
+    tool: Any = (ctx.tool_manager.tools or {}).get(name) if ctx.tool_manager else None
+    while hasattr(tool, "source_tool"):
+        tool = tool.source_tool
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    return getattr(schema, "single_arg_name", None)
+
+
+def _unwrapped(arguments: Any, parameter: str | None) -> Any:
+    """Return arguments in the shape of the tool's schema."""
+    is_wrapped = list(arguments) == [parameter] and isinstance(arguments[parameter], dict)
+    return arguments[parameter] if is_wrapped else arguments
+
+
+def _with_edit(sent: Any, shown: Any, edit: Any) -> Any:
+    """Apply the differences between ``shown`` and ``edit`` to ``sent``, whose validated form is ``shown``."""
+    if _is_same(shown, edit):
+        return sent
+    if all(isinstance(one, dict) for one in (sent, shown, edit)):
+        kept = {key: value for key, value in sent.items() if key in edit or key not in shown}
+        for key, value in edit.items():
+            if key in sent and key in shown:
+                kept[key] = _with_edit(sent[key], shown[key], value)
+            elif key not in shown or not _is_same(shown[key], value):
+                kept[key] = value
+        return kept
+    if all(isinstance(one, list) for one in (sent, shown, edit)) and len(sent) == len(shown) == len(edit):
+        return list(map(_with_edit, sent, shown, edit))
+    return edit
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    return _includes(one, other) and _includes(other, one)
+
+
+def _includes(whole: Any, part: Any) -> bool:
+    """Return whether two JSON values are equal, apart from members that only ``whole`` has."""
+    if isinstance(whole, dict) and isinstance(part, dict):
+        return all(key in whole and _includes(whole[key], value) for key, value in part.items())
+    if isinstance(whole, list) and isinstance(part, list):
+        return len(whole) == len(part) and all(map(_includes, whole, part))
+    return bool(whole == part) and isinstance(whole, bool) == isinstance(part, bool)
+
+
+async def _validated(ctx: RunContext[Any], call: ToolCallPart) -> Any:
+    """Return the JSON form of the arguments that the tool would get, or None if they are invalid."""
+    assert ctx.tool_manager is not None
+    try:
+        checked = await ctx.tool_manager.validate_tool_call(call, approved=True, wrap_validation_errors=False)
+    except (ValidationError, ModelRetry, ToolFailed):
+        return None  # Pydantic AI tells the model.
+    arguments = to_jsonable_python(checked.validated_args, serialize_unknown=True, bytes_mode="base64")
+    return json.loads(_json(arguments))
 
 
 async def _question(tool: str, whole: str) -> str:

@@ -205,7 +205,7 @@ class FlowFabricDurability(BaseDurabilityCapability[Any]):
     ) -> DeferredToolResults | None:
         """Wait for the approval of each tool call that needs one."""
         is_needed = self.in_durable_context and requests.approvals
-        return await wait_for_approvals(requests, ctx.tools) if is_needed else None
+        return await wait_for_approvals(requests, ctx) if is_needed else None
 
     async def durable_sleep(self, seconds: float) -> None:
         """Wait between two model requests, such as polls of a batch job, without holding a worker."""
