@@ -24,7 +24,7 @@ pytestmark = pytest.mark.server
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Gives the server's next reply: a status, a text, ``pay``, ``no usage`` or ``broken``."""
+    """Gives the server's next reply: a status, a text, ``pay``, ``no usage``, ``cut`` or ``broken``."""
 
     def do_POST(self):
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -42,7 +42,9 @@ class Handler(BaseHTTPRequestHandler):
             choices = [{"index": 0, "delta": message}, {"index": 0, "delta": {}, "finish_reason": "stop"}]
             events = [json.dumps({**head, "choices": [one]}) for one in choices]
             events += [json.dumps({**head, "choices": [], **tail}), "[DONE]"]
-            body = "".join(f"data: {event}\n\n" for event in events[: 1 if reply == "broken" else None])
+            body = "".join(
+                f"data: {event}\n\n" for event in events[: 1 if reply in ("broken", "cut") else None]
+            )
         else:
             choice = {"index": 0, "finish_reason": "stop", "message": message}
             body = json.dumps({**head, "object": "chat.completion", "choices": [choice], **tail})
@@ -158,8 +160,9 @@ async def test_a_limit_stops_the_agent_before_the_request_that_might_pass_it(ff,
     assert server.replies == ["pay"]
 
 
-async def test_readers_can_tell_an_answer_that_broke_off_and_its_repetition(ff, sim, server, model):
-    server.replies = ["broken", "x" * 70_000, "next"]
+@pytest.mark.parametrize("first", ["broken", "cut"])
+async def test_readers_can_tell_an_answer_that_broke_off_and_its_repetition(ff, sim, server, model, first):
+    server.replies = [first, "x" * 70_000, "next"]
     agent = agent_of(model, event_stream_handler=emit_tokens)
 
     @ff.handler

@@ -41,6 +41,7 @@ from pydantic_ai.exceptions import (
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
+from flowfabric.integrations.pydantic_ai.streaming import ending_answers, require_end
 from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
 from flowfabric.task.integration import Integration, PaidCall
 from flowfabric.util.blocks import transparent_context
@@ -183,6 +184,8 @@ def _meter_for(
     operation_id: DurableOperationId, params: Any, usage: StepUsage
 ) -> Callable[[_Request, PaidCall], Awaitable[Any]] | None:
     """Return the function that runs and counts an operation in which Pydantic AI asks a model, or None."""
+    if isinstance(operation_id, ModelRequestId) and operation_id.streaming:
+        return _metered_stream
     if isinstance(operation_id, (ModelRequestId, ModelCompactMessagesId)):
         return _metered
     if isinstance(operation_id, CapabilityOperationId) and operation_id.operation == "describe":
@@ -236,7 +239,12 @@ async def _sent(request: _Request, paid: PaidCall) -> Any:
         raise
 
 
-async def _metered(request: _Request, paid: PaidCall) -> Any:
+async def _metered_stream(request: _Request, paid: PaidCall) -> Any:
+    async with ending_answers(current_context().task):
+        return await _metered(request, paid, is_streamed=True)
+
+
+async def _metered(request: _Request, paid: PaidCall, *, is_streamed: bool = False) -> Any:
     """Make a model request, and tell the meter what it has cost."""
     result = await _sent(request, paid)
     # The result is either the response itself, or a wrapper that holds the response and further details.
@@ -244,6 +252,12 @@ async def _metered(request: _Request, paid: PaidCall) -> Any:
     # A `FallbackModel` makes several requests in one step, and the answers that it rejects are billed too.
     attempts = (response, *(response.get("failed_attempts") or ()))
     used = sum(_tokens_of(attempt["usage"]) for attempt in attempts if attempt.get("usage"))
+    if is_streamed:
+        try:
+            require_end(response)
+        except ModelConnectionError:
+            paid.cost_at_least(tokens=used)
+            raise
     # A suspended response belongs to a background job at the provider. Such a job reports its usage only
     # in its last response, so the earlier responses are not charged the full reservation.
     if response["usage"]["output_tokens"] or response.get("state") == "suspended":

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable
+from collections.abc import AsyncGenerator, AsyncIterable
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Final
 
 from pydantic_ai import RunContext
+from pydantic_ai.exceptions import ModelConnectionError
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
 from flowfabric.contracts.limits import FRAME_BYTES_MAX
@@ -15,6 +18,14 @@ from flowfabric.task import Task
 
 FRAME_CHARS_MAX: Final = FRAME_BYTES_MAX // 4
 """The maximum number of characters in a frame. A character takes up to four bytes in UTF-8."""
+
+_SEND_FINISH_REASONS: Final = frozenset(
+    {"anthropic", "azure", "bedrock", "deepseek", "google", "groq", "mistral", "openai", "openrouter", "xai"}
+)
+"""The providers that end each stream with a finish reason, by the first word of their names."""
+
+_ends: Final[ContextVar[list[str | None] | None]] = ContextVar("flowfabric_answer_ends", default=None)
+"""The correlation ids of the ``answer_end`` frames that wait for the current request's success."""
 
 
 async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStreamEvent]) -> None:
@@ -39,8 +50,40 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
                 | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
             ):
                 await emit_text(task, "token", text, request)
-    if has_started:
+    if has_started and (ends := _ends.get()) is not None:
+        ends.append(request)
+    elif has_started:
         await task.emit("answer_end", "", correlation_id=request)
+
+
+@asynccontextmanager
+async def ending_answers(task: Task) -> AsyncGenerator[None, None]:
+    """Defer the ``answer_end`` frames of a block until it has succeeded."""
+    ends: list[str | None] = []
+    token = _ends.set(ends)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+            _ends.reset(token)
+    for request in ends:
+        await task.emit("answer_end", "", correlation_id=request)
+
+
+def require_end(response: dict[str, Any]) -> None:
+    """Raise ``ModelConnectionError`` if a streamed response, in its JSON form, lacks its last event."""
+    provider, reason = (response.get("provider_name") or "").partition("-")[0], response.get("finish_reason")
+    if provider not in _SEND_FINISH_REASONS or response.get("state") in ("suspended", "interrupted"):
+        return
+    # Pydantic AI assumes a reason for OpenAI's chat format, because some compatible servers send none. Their
+    # usage comes last, so it shows that the stream is complete.
+    is_assumed = reason in ("stop", "tool_call") and not response["usage"]["output_tokens"]
+    if (reason is None or is_assumed) and not (response.get("provider_details") or {}).get("finish_reason"):
+        raise ModelConnectionError(
+            model_name=response.get("model_name") or provider,
+            message="The streamed response ended without a finish reason",
+            phase="read",
+        )
 
 
 async def emit_text(task: Task, frame_type: str, text: str, correlation_id: str | None) -> None:
