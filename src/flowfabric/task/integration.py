@@ -22,7 +22,7 @@ from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.journal.failures import ReturnedFailures
-from flowfabric.task.journal.fingerprints import digest_of
+from flowfabric.task.journal.fingerprints import digest_of, set_purpose
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
 from flowfabric.task.journal.turns import Turns
 from flowfabric.task.journal.variants import Nature, Traits, Variant, Variants
@@ -47,6 +47,7 @@ __all__ = [
     "beside_paid_calls",
     "is_recordable",
     "return_type",
+    "set_purpose",
 ]
 
 T = TypeVar("T")

@@ -140,3 +140,34 @@ async def test_an_agent_may_run_after_another_ones_tool_has_failed_or_timed_out(
     assert await run.state() == "completed"
     assert calls.count("price c") == 1
     assert calls.count("price b") == (ending == "retry")
+
+
+async def test_a_retry_does_not_take_the_responses_of_an_agent_that_has_cleaned_up():
+    ff, paid, outages = FlowFabric(), [], [ConnectionError()]
+
+    async def model(messages, info):
+        if messages[0].parts[-1].content == "apologise":
+            return ModelResponse([TextPart("sorry")])
+        if len(messages) > 3:
+            return ModelResponse([TextPart("paid")])
+        return ModelResponse([ToolCallPart("pay", {"cents": len(messages)})])
+
+    agent = Agent(FunctionModel(model), name="shop", capabilities=[FlowFabricDurability()])
+
+    @agent.tool_plain
+    async def pay(cents: int) -> None:
+        if outages:
+            raise outages.pop()
+        paid.append(cents)
+
+    @ff.handler(retries=1)
+    async def chat(task: Task):
+        try:
+            return (await run_agent(task, agent, "pay twice")).output
+        except ConnectionError:
+            await run_agent(task, agent, "apologise")
+            raise
+
+    async with simulate(ff):
+        assert await (await ff.submit(chat)).result() == "paid"
+    assert paid == [1, 3]

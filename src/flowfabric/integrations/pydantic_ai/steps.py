@@ -43,7 +43,7 @@ from flowfabric.integrations.pydantic_ai.context import agent_branch, current_co
 from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.streaming import ending_answers, require_end
 from flowfabric.integrations.pydantic_ai.turns import check_tool, turn_step
-from flowfabric.task.integration import Integration, PaidCall
+from flowfabric.task.integration import Integration, PaidCall, set_purpose
 from flowfabric.util.blocks import transparent_context
 
 P = TypeVar("P")
@@ -120,8 +120,10 @@ class StepBackend(JournalCallableOperationBackend[None]):
                     result = await measured()
             return {_ADDED_USAGE: usage.added, "result": result} if usage.added else result
 
+        is_request = isinstance(operation_id, ModelRequestId)
+        if is_request and ctx is not None:
+            set_purpose(step, ctx.prompt, ctx.run_step)
         try:
-            is_request = isinstance(operation_id, ModelRequestId)
             recorded = await (turn_step(name, step) if is_request else context.task.step(name, step))
         except Exception as error:
             usage.add_from(error)

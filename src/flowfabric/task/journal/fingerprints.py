@@ -21,12 +21,13 @@ import msgspec
 from flowfabric.handlers import BoundCall
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
 _ORDER_BITS: Final = 24
 _ITEMS_MAX: Final = 100
 _DEPTH_MAX: Final = 2
+_PURPOSE: Final = "_flowfabric_purpose"
 _LARGE_BYTES: Final = 16_384
 _LARGE_VALUES_MAX: Final = 256
 _large_digests: Final[dict[bytes, int]] = {}
@@ -71,9 +72,16 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
     """Return the fingerprint by which a retry recognises a step. It covers names and whole collections."""
     if not (function.args or function.keywords):
+        if isinstance(function.func, FunctionType) and _PURPOSE in vars(function.func):
+            return digest_of(name, vars(function.func)[_PURPOSE])
         return fingerprint_of(name, function)[0]
     keywords = {key: value_digest(value) for key, value in function.keywords.items()}
     return digest_of(name, [*map(value_digest, function.args), keywords])
+
+
+def set_purpose(function: Callable[[], Any], *values: Any) -> None:
+    """Give a step's function without arguments the values by which a retry tells its uses apart."""
+    setattr(function, _PURPOSE, values)
 
 
 def has_plain_arguments(function: functools.partial[Any]) -> bool:
