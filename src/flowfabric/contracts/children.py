@@ -163,6 +163,12 @@ class ChildGroupView(Value):
 
     This is computed only if the request set ``with_results`` to false.
     """
+    is_called_off: bool = False
+    """Whether a client has cancelled the group's only child. It is computed like ``is_lost``."""
+    is_undone: bool = False
+    """Whether that child was or is being rolled back, so that it would start from nothing."""
+    undoes_cancellation: bool = False
+    """Whether the parent was itself cancelled by a client before its latest replay."""
     failure: RunView | None = None
     """The child whose failure ended the group."""
     ended: tuple[RunView, ...] = ()

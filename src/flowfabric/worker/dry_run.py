@@ -162,7 +162,7 @@ class _ReadOnlyEngine:
 
     async def execute(self, command: Command[Any], **options: Any) -> Any:
         match command:
-            case ReadJournalArgs():
+            case ReadJournalArgs(with_order=True):  # A child's journal is read without its order.
                 self._has_begun = True
                 return self._journal
             case RenewLeaseArgs() if not self._has_begun:

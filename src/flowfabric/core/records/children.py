@@ -60,6 +60,8 @@ class ChildGroup(Record):
     """Set while shares hold part of ``ended``."""
     decided_at: int | None = None
     """The time since which ``is_decided`` holds. Releases before format 4 did not store it."""
+    steps: tuple[tuple[str, int], ...] = ()
+    """The journal keys of the steps inside which the parent submitted the group."""
 
     @property
     def identity(self) -> str:

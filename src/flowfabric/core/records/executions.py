@@ -367,6 +367,10 @@ class Execution(Record, rename=SHORT_NAMES):
 
     Such a fork reads the results of this execution's children or upstreams, or shares its compensations.
     """
+    shared_children: tuple[tuple[str, bytes], ...] = ()
+    """The single children in this fork's copied journal: each parent's id, and a bitmap of numbers."""
+    undoes_cancellation: bool = False
+    """Whether the latest replay followed a cancellation by a client, which may have included the children."""
     original_ids: tuple[str, ...] = ()
     """The ids of the executions whose children every re-run of this fork's journal reads."""
     first_original_id: str | None = None

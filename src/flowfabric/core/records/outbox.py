@@ -19,6 +19,8 @@ class ChildCancellation(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     lease_epoch: int
     spares_detached: bool
     rollback: bool = True
+    is_reverted: bool = False
+    """Whether the request is the opposite one: to continue the children that an ancestor's end cancelled."""
 
 
 class Ending(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -7,7 +7,8 @@ Invariants:
 - A child's end updates only its group. The parent is written once, when the group is decided.
 - The shares of a contended group take only ends that change nothing but the bitmap, and never the last end.
 - After a parent is replayed, its children run again only when the handler reaches them: the handler resubmits
-  the group, and each child is created, replayed or left unchanged.
+  the group, and each child is created, replayed or left unchanged. A submission that it cannot reach, in a
+  recorded step or in a completed descendant, is resumed by an outbox message.
 - After a parent's input is corrected, no resubmitted child goes on with its old submission.
 - The parent always sees a child's first success, even if the child is replayed later.
 - A child is part of work that was already accepted, so a lane that is closed to submissions still accepts it.
@@ -34,6 +35,7 @@ from flowfabric.contracts.children import (
     SubmitChildrenResult,
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.journal import JournalKind
 from flowfabric.contracts.limits import (
     BUDGETS_PER_EXECUTION_MAX,
@@ -60,8 +62,9 @@ from flowfabric.core.records import (
     key_for,
     with_bit,
 )
+from flowfabric.core.records.children import child_number
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.roles import Role, checked_role
+from flowfabric.core.roles import Role, checked_role, enclosing_calls
 from flowfabric.core.rules.branches import child_group, wake
 from flowfabric.core.rules.corrections import apply_options
 from flowfabric.core.rules.declarations import with_declaration
@@ -81,6 +84,7 @@ from flowfabric.core.rules.shared.transitions import (
     publish,
     remove_blocker,
     reset_lost_leases,
+    resume_children,
 )
 from flowfabric.core.rules.submissions import add_execution
 from flowfabric.core.state import is_terminal
@@ -152,6 +156,8 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
         elif _has_succeeded(child) or not _run_again(work, parent, group, child, creation):
             revision = child.parent.input_revision
+            if child.outcome is TerminalOutcome.SUCCESS:
+                resume_children(work, child)
         child = work.edit(child)
         is_rolling_back = child.rollback is not None and not _has_ended(child)
         child.parent = ParentLink(
@@ -209,6 +215,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         waits_for_all=args.waits_for_all,
         is_final=args.detach,
         result_name=args.result_name if args.size == 1 else None,
+        steps=tuple(key for key, is_group in enclosing_calls(args.full_name or args.name) if not is_group),
     )
     work.add(group)
     parent.next_child += args.size
@@ -543,7 +550,19 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
     if not args.with_results:
         is_cut_short = is_terminal(parent) and group.submitted < group.size
         is_lost = (group.has_failures or is_cut_short) and not group.is_final
-        return ChildGroupView(submit_from=submit_from, is_lost=is_lost)
+        may_run_again = group.size == 1 and not group.is_final and (is_lost or submit_from is not None)
+        child = work.read(Execution, group.child_id(0)) if may_run_again else None
+        if child is None:
+            return ChildGroupView(submit_from=submit_from, is_lost=is_lost)
+        if _has_succeeded(child):
+            return ChildGroupView(submit_from=submit_from)
+        return ChildGroupView(
+            submit_from=submit_from,
+            is_lost=is_lost and is_terminal(child),
+            is_called_off=child.cancelled_by == OPERATOR_OVERRIDE,
+            is_undone=is_undone(child) or (child.rollback is not None and not is_terminal(child)),
+            undoes_cancellation=parent.undoes_cancellation,
+        )
     failed = None if args.with_open else group.failed
     if not (group.is_decided or args.with_open):
         return ChildGroupView(submit_from=submit_from)
@@ -574,7 +593,7 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
 
 @rule(CancelChildrenArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
 def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenResult:
-    """Cancel the children of a group. Do nothing if the group does not exist or is already decided.
+    """Cancel the children of a group, if the group exists. A decided group is at most made final.
 
     Raises:
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: the caller does not hold the parent's
@@ -586,13 +605,14 @@ def cancel_child_group(work: Work, args: CancelChildrenArgs) -> CancelChildrenRe
     if group is not None and not group.is_decided and (group.abandoned_in is None or not args.rollback):
         group = work.edit(group)
         group.abandoned_in, group.is_stopped = parent.attempt_count, True
-        group.is_final |= args.for_good
         cancel_children(work, parent, args.reason, group, rollback=args.rollback)
+    if group is not None and args.for_good and not group.is_final:
+        work.edit(group).is_final = True
     return ChildrenCancelled()
 
 
 def cancel_child_batch(work: Work, message: Message, locked: Container[Key]) -> int | None:
-    """Cancel the next batch of children for an outbox message that requests their cancellation.
+    """Cancel the next batch of children for an outbox message, or resume them if it reverts a cancellation.
 
     A child whose key is in ``locked`` gets a message of its own, so that its siblings do not keep running.
     Return the number of the child at which the next batch starts, or None if no children are left.
@@ -611,8 +631,14 @@ def cancel_child_batch(work: Work, message: Message, locked: Container[Key]) -> 
             work.add(postponed)
         else:
             ids.append(execution_id)
-    for child in work.read_all(Execution, ids):
-        if child is None or child.parent is None or child.removing_since is not None:
+    children = [one for one in work.read_all(Execution, ids) if one and one.removing_since is None]
+    following = end if end < cancellation.behind else None
+    if cancellation.is_reverted:
+        _resume(work, parent, children)
+        return following
+    spared = _left_to_forks(work, parent) if cancellation.spares_detached else 0
+    for child in children:
+        if child.parent is None or (spared and spared >> child_number(child.execution_id) & 1):
             continue
         if child.parent.lease_epoch > cancellation.lease_epoch or (
             child.parent_id is None and cancellation.spares_detached
@@ -626,4 +652,70 @@ def cancel_child_batch(work: Work, message: Message, locked: Container[Key]) -> 
             )
         elif child.outcome is TerminalOutcome.SUCCESS:
             cancel_children(work, child, cancellation.reason)
-    return end if end < cancellation.behind else None
+    if following is None and cancellation.spares_detached and _goes_on(work, parent):
+        # A replay has overtaken this message.
+        resume_children(work, parent)
+    return following
+
+
+def _left_to_forks(work: Work, parent: Execution) -> int:
+    """Return a bitmap of the children that continue because a fork that shares them has completed."""
+    spared = 0
+    for fork in work.read_all(Execution, parent.fork_ids):
+        if fork is not None and fork.outcome is TerminalOutcome.SUCCESS:
+            spared |= int.from_bytes(dict(fork.shared_children).get(parent.execution_id, b""))
+    return spared
+
+
+def _resume(work: Work, parent: Execution, children: list[Execution]) -> None:
+    """Continue those children that an ancestor's end has cancelled and that no handler submits again."""
+    links = [(child, child.parent) for child in children if child.parent and child.parent_id]
+    links = [(child, link) for child, link in links if child.next_child or child.cancelled_by]
+    if not links or not _goes_on(work, parent):
+        return
+    groups = work.read_all(ChildGroup, [f"{link.execution_id}/{link.group}" for _, link in links])
+    steps = {
+        key: journal_identity(parent.execution_id, parent.journal_generation, *key)
+        for group in filter(None, groups)
+        for key in group.steps
+    }
+    records = dict(zip(steps, work.read_all(JournalRecord, list(steps.values())), strict=True))
+    for (child, link), group in zip(links, groups, strict=True):
+        if group is None or not _is_needed(parent, group):
+            continue
+        if child.outcome is TerminalOutcome.SUCCESS:
+            resume_children(work, child)
+        elif (
+            group.size == 1
+            and not group.is_final
+            and child.cancelled_by == PARENT_CASCADE
+            and not _has_succeeded(child)
+            and (is_terminal(parent) or any(records[key] is not None for key in group.steps))
+        ):
+            if is_terminal(child):
+                _replay(work, group, child)
+            else:
+                work.edit(child).parent = replace(link, is_wanted_again=True)
+
+
+def _goes_on(work: Work, execution: Execution) -> bool:
+    """Return whether an execution is open, or has completed for ancestors that still need its work."""
+    while execution.outcome is TerminalOutcome.SUCCESS:
+        link = execution.parent
+        if link is None or execution.parent_id is None:
+            return True
+        parent = work.read(Execution, link.execution_id)
+        group = work.read(ChildGroup, f"{link.execution_id}/{link.group}")
+        if parent is None or group is None or not _is_needed(parent, group):
+            return False
+        execution = parent
+    return not is_terminal(execution) and execution.rollback is None
+
+
+def _is_needed(parent: Execution, group: ChildGroup) -> bool:
+    """Return whether a group is in its parent's journal, and neither the handler nor a sibling stopped it."""
+    return (
+        group.generation >= parent.journal_generation
+        and group.abandoned_in is None
+        and (group.size == 1 or group.failed is None)
+    )

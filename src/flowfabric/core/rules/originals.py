@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.children import ChildGroupEntry
-from flowfabric.core.records import Execution
+from flowfabric.core.records import Execution, with_bit
 from flowfabric.core.roles import Role, role_of
 
 if TYPE_CHECKING:
@@ -27,6 +27,11 @@ def depend_on_originals(work: Work, fork: Execution, entries: Sequence[JournalRe
     """
     groups = _child_groups(entries)
     fork.original_ids = tuple(sorted({*fork.original_ids, *_always_read(groups)}))
+    shared = dict(fork.shared_children)
+    for group in groups:
+        if group.size == 1:
+            shared[group.parent_id] = with_bit(shared.get(group.parent_id, b""), group.group, is_set=True)
+    fork.shared_children = tuple(sorted(shared.items()))
     needed = {fork.first_original_id, fork.inputs_of, *(group.parent_id for group in groups)}
     for original_id in sorted(filter(None, needed)):
         original = find_original(work, fork, original_id)
@@ -43,7 +48,7 @@ def refuse_replay_without_original(work: Work, execution: Execution, *, keep_jou
         shared = execution.first_original_id if execution.compensations else None
         _require(work, execution, (*execution.original_ids, shared), "Replay it without the journal.")
     else:
-        execution.original_ids = ()
+        execution.original_ids = execution.shared_children = ()
     root_id = execution.first_original_id
     if root_id is not None and find_original(work, execution, root_id) is None:
         execution.first_original_id = None

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
+from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.records import ChildSuccess, Execution
@@ -29,7 +30,12 @@ from flowfabric.core.rules.shared.locks import (
     relied_revision,
 )
 from flowfabric.core.rules.shared.operator_log import format_amounts, log_action
-from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker, reopen_execution
+from flowfabric.core.rules.shared.transitions import (
+    mark_transition,
+    remove_blocker,
+    reopen_execution,
+    resume_children,
+)
 from flowfabric.core.rules.suspensions.waitpoints import reopen_published
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
@@ -86,6 +92,7 @@ def replay(
     execution = work.edit(execution)
     refuse_replay_without_original(work, execution, keep_journal=args.keep_journal)
     outcome = execution.outcome
+    execution.undoes_cancellation = execution.cancelled_by == OPERATOR_OVERRIDE
     _keep_success_for_parent(execution)
     # A rollback continues regardless of the flow's state.
     if execution.rollback is None or not args.keep_journal:
@@ -95,6 +102,8 @@ def replay(
     queue_in_schedule(work, execution)
     if execution.rollback is None:
         reopen_published(work, execution)
+        if args.keep_journal:
+            resume_children(work, execution)
     log_action(
         work,
         "replayed",

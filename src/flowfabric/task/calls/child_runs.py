@@ -9,9 +9,11 @@ for a detached child is therefore journalled like waiting for any other ``Run``.
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from flowfabric import errors
 from flowfabric.client.runs import Run
 from flowfabric.client.submissions import require_options
 from flowfabric.contracts.children import CancelChildrenArgs
@@ -23,6 +25,7 @@ from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.failures import leaves
 from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
@@ -108,6 +111,7 @@ class ChildRun(Run[T]):
             return result
         async with journal.call(journal_key, is_optional=group.is_detached) as call:
             await call.raise_stored_failure()
+            await group.require_outcome()
             deadline = Deadline(
                 self._runtime, call, journal_key, timeout_ms, f"the child {self.execution_id}"
             )
@@ -129,17 +133,33 @@ class ChildRun(Run[T]):
         if group.is_detached and not has_stored_failure:
             return await self._recorded_end(journal_key, None, must_succeed=False)
         async with journal.call(journal_key, is_optional=group.is_detached) as call:
-            return (await group.ends(call, await group.stored_failures(call)))[0]
+            if (failures := await group.stored_failures(call)) is None:
+                await group.require_outcome()
+            return (await group.ends(call, failures))[0]
 
     async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
-        """Cancel the child, unless it has already ended."""
+        """Cancel the child, unless it has already ended. A replay does not run it again.
+
+        Raises:
+            InvalidInput: the caller is a fork, and the child is an open child of its original.
+        """
         if not self._is_in_parent:
             await super().cancel(reason, rollback=rollback)
             return
-        runtime, entry = self._runtime, self._group.entry
+        runtime, group, entry = self._runtime, self._group, self._group.entry
+        error = sys.exception()
+        # A cleanup after a child's failure must not keep a replay from repairing that failure.
+        is_cleanup = error is not None and any(isinstance(leaf, errors.RunEnded) for leaf in leaves(error))
 
         async def send() -> None:
-            if entry.parent_id == runtime.execution_id:
+            if entry.parent_id != runtime.execution_id:
+                if runtime.claim.rollback is None and not group.has_recorded_result and await group.is_open():
+                    raise errors.InvalidInput(
+                        f"The child {self.execution_id} belongs to the original {entry.parent_id}, so a fork "
+                        "cannot cancel it. Cancel it by its id, or fork from before its submission.",
+                        field="execution_id",
+                    )
+            elif group.is_detached or not (is_cleanup and await group.has_failed()):
                 await runtime.leased.execute(
                     CancelChildrenArgs(
                         **runtime.journal.work,

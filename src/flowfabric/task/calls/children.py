@@ -25,14 +25,16 @@ from flowfabric.contracts.children import (
     ReadChildGroupArgs,
     SubmitChildrenArgs,
 )
+from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.roles import Role
+from flowfabric.core.roles import Role, owner_of, role_of, split
 from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
-from flowfabric.reruns.branches import current_lineage, is_inside_step
+from flowfabric.reruns.branches import current_lineage, current_members, is_inside_step
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.journal.waits import Wait
 from flowfabric.util.arguments import refusal
@@ -51,6 +53,8 @@ if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
 _NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
+
+_EFFECTS: Final = frozenset({Role.STEP, Role.CHILDREN, Role.SUBMISSION})
 
 FAILURE_CHARS_MAX: Final = 80_000
 
@@ -106,6 +110,12 @@ async def _cancel_group(runtime: Runtime, entry: ChildGroupEntry) -> None:
         await runtime.leased.execute(
             CancelChildrenArgs(**runtime.journal.work, group=entry.group, reason=reason)
         )
+
+
+def _has_signalled(entries: Iterable[JournalEntry], execution_id: str) -> bool:
+    """Return whether a journal records a signal to this execution."""
+    names = (split(one.full_name or one.name)[1] for one in entries if role_of(one) is Role.RUN_CALL)
+    return any(name.startswith(f"ff.run.signal {execution_id} ") for name in names)
 
 
 class FailedChildren(Exception):
@@ -199,6 +209,10 @@ class Group:
         self._fingerprint = 0
         self._is_new = False
         """Whether the group was just submitted, so that there are no results to read yet."""
+        self._is_awaited = True
+        """Whether the handler needs the children's outcomes. After ``submit`` it may never ask for them."""
+        self._is_left_ended = False
+        """Whether a replay has skipped the child, which a client cancelled or whose failure was handled."""
 
     async def call(self) -> Any:
         """Submit the single child and return its result."""
@@ -211,12 +225,26 @@ class Group:
 
     async def start(self) -> None:
         """Submit the single child without waiting for it."""
-        self._resumes = False
+        self._resumes = self._is_awaited = False
         async with self._runtime.journal.call(self.journal_key) as call:
             if (entry := self._look_up()) is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
             await call.raise_stored_failure()
             await self._submit()
+
+    async def require_outcome(self) -> None:
+        """Run a child again that a replay has skipped, now that the handler needs a new outcome from it."""
+        if self._is_left_ended:
+            self._is_awaited, self._is_left_ended = True, False
+            await self._submit()
+
+    async def has_failed(self) -> bool:
+        """Return whether the single child has ended without success."""
+        return (await self._read(0)).failure is not None
+
+    async def is_open(self) -> bool:
+        """Return whether the single child has yet to end."""
+        return (await self._read(0, with_open=True)).ended[0].completed_at is None
 
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
@@ -454,7 +482,7 @@ class Group:
         runtime, entry = self._runtime, self._find_entry()
         if entry is None:
             return 0
-        if self.has_recorded_result or self.is_detached:
+        if self.has_recorded_result or self.is_detached or any(one.has_lost for one in current_members()):
             return None
         is_own = entry.parent_id == runtime.execution_id
         if (
@@ -465,12 +493,63 @@ class Group:
         ):
             return None
         group = await self._read(0, with_results=False)
+        if is_own and group.submit_from is None:
+            return None
+        if not is_own and (not group.is_lost or runtime.journal.compensations.replaying()):
+            return None
+        is_called_off = group.is_called_off and not (is_own and group.undoes_cancellation)
+        if not self._is_awaited and (is_called_off or self._has_handled_failure()):
+            # A fork's new child would have another id, so a fork cannot submit it later.
+            self._is_left_ended = is_own
+            return None
+        if group.is_undone:
+            await self._refuse_restart_after_signals()
         if is_own:
             return group.submit_from
-        if not group.is_lost or runtime.journal.compensations.replaying():
-            return None
+        if entry.size == 1 and not group.is_undone:
+            await self._hold_back_repeated_steps()
         self._entry_key = attachment_key(self._entry_key, Role.RESUBMISSION, 0)
         return 0
+
+    def _has_handled_failure(self) -> bool:
+        """Return whether the handler has gone on after the child's failure in ``result`` or ``wait``."""
+        journal, number = self._runtime.journal, self.entry.group
+        names = f"result of child {number}", f"end of child {number}"
+        for recorded in journal.recorded.values():
+            owner = owner_of(recorded.name) if role_of(recorded) is Role.FAILURE else None
+            if owner is None or split(owner[0])[1] not in names:
+                continue
+            if recorded.ordinal == journal.count(owner, Role.RETRY):
+                classes = {name for _, name in journal.value_of(recorded, StepFailure).classes}
+                if classes & {errors.RunEnded.__name__, FailedChildren.__name__}:
+                    return True
+        return False
+
+    async def _refuse_restart_after_signals(self) -> None:
+        """Raise ``ReplayNotAllowed`` if a rolled-back child has exchanged signals with its parent."""
+        runtime, entry = self._runtime, self.entry
+        if _has_signalled(runtime.journal.recorded.values(), entry.first_child_id) or _has_signalled(
+            await self._journal_of_child(), entry.parent_id
+        ):
+            raise errors.ReplayNotAllowed(
+                f"The child {entry.first_child_id} was rolled back and would start from nothing, but the "
+                "signals between it and its parent would not be sent again. Replay the parent without its "
+                "journal.",
+                execution_id=runtime.execution_id,
+            )
+
+    async def _hold_back_repeated_steps(self) -> None:
+        """Hold a fork back if a new child would repeat the recorded work of the original's child."""
+        if any(role_of(recorded) in _EFFECTS for recorded in await self._journal_of_child()):
+            self._runtime.leased.hold_back(
+                f"the original's child {self.entry.first_child_id} has not succeeded, and a new child would "
+                "repeat its recorded steps. Replay that child with its journal, or fork from before its "
+                "submission"
+            )
+
+    async def _journal_of_child(self) -> Sequence[JournalEntry]:
+        read = ReadJournalArgs(execution_id=self.entry.first_child_id)
+        return (await self._runtime.leased.execute(read)).entries
 
     async def _stop_if_cancelled(self, ended: RunView) -> None:
         """Stop the handler at this call if the parent has been cancelled.

@@ -225,6 +225,27 @@ def cancel_children(
     work.add(message)
 
 
+def resume_children(work: Work, parent: Execution) -> None:
+    """Queue an outbox message that continues the cancelled children whose submission is not repeated."""
+    if not parent.next_child:
+        return
+    message = Message(
+        execution_id=parent.execution_id,
+        about="children",
+        cause=f"children/resumed/{parent.replay_count}",
+        due_at=work.now,
+        cancellation=ChildCancellation(
+            behind=parent.next_child,
+            reason="",
+            lease_epoch=parent.lease_epoch,
+            spares_detached=True,
+            is_reverted=True,
+        ),
+    )
+    work.read_new(Message, message.identity)
+    work.add(message)
+
+
 def keep_shared_effects(work: Work, completed: Execution) -> None:
     """Record that an execution with shared compensations has completed, so that they are never run.
 
