@@ -75,10 +75,10 @@ async def test_a_fresh_replay_sees_none_of_the_earlier_pages(sim, failed):
     assert not (await audit(sim.engine)).violations
 
 
-async def test_a_fork_has_the_signals_that_were_read_and_a_mailbox_of_its_own(failed):
+async def test_a_fork_has_the_signals_that_were_read_and_a_copy_of_the_unread_ones(failed):
     fork = await failed.fork("check")
     await send(fork, [100, None])
-    assert await fork.result() == [*range(FIRST_PART), 100]
+    assert await fork.result() == [*range(SENT), 100]
 
 
 @on("memory", "postgres", "cluster")

@@ -5,9 +5,9 @@ from datetime import timedelta
 
 import pytest
 
-from flowfabric import Fatal, RunCancelled, RunFailed, Task
+from flowfabric import Fatal, RunCancelled, RunFailed, Task, errors
 from flowfabric.audit import audit
-from flowfabric.core.rules import children
+from flowfabric.core.rules import children, forks
 
 HOUR = timedelta(hours=1)
 
@@ -437,3 +437,35 @@ async def test_a_rolled_back_child_does_not_restart_after_signals_to_or_from_its
         assert shop.did == ["hold"]
         await shop.again(run, "anew")
     assert (await run.state(), sorted(shop.did)) == ("completed", ["hold", "hold", "ship"])
+
+
+async def failed_with_unread_signals(shop, count):
+    async def body(task):
+        await task.wait_for_signal("go")
+        await shop.flaky(task)
+        return [(await task.wait_for_signal("paid")).payload for _ in range(count + 1)]
+
+    run = await shop.start(body)
+    for number in range(count):
+        await run.signal("paid", number)
+    await run.signal("go")
+    await run.wait()
+    return run
+
+
+@pytest.mark.parametrize("count", [1, 40])
+async def test_a_fork_gets_the_unread_signals_and_the_original_keeps_them(shop, count):
+    run = await failed_with_unread_signals(shop, count)
+    for how in ("fork", "replay"):
+        repeated = await shop.again(run, how)
+        await repeated.signal("paid", count)
+        assert await repeated.result(timeout=HOUR) == list(range(count + 1))
+
+
+async def test_a_fork_is_refused_if_the_unread_signals_cannot_be_copied(shop, monkeypatch):
+    monkeypatch.setattr(forks, "SIGNALS_COPIED_MAX", 1)
+    run = await failed_with_unread_signals(shop, 2)
+    with pytest.raises(errors.ReplayNotAllowed, match=r"2 unread signals \(paid\)"):
+        await run.fork("ship")
+    assert await shop.ff.runs(kind="order").count() == 1
+    assert await (await shop.again(run, "fork", trust_journal=True)).state() == "suspended"

@@ -10,11 +10,12 @@ from flowfabric import errors
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import CompensationState
+from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.policies import renewed_deadline
-from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, key_for
+from flowfabric.core.records import Execution, JournalRecord, Key, Notes, Payload, Signal, key_for
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.corrections import (
     corrected_submission,
@@ -28,6 +29,8 @@ from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.originals import depend_on_originals, refuse_fork_without_original
 from flowfabric.core.rules.rollback.forks import share_compensations
 from flowfabric.core.rules.shared.locks import refuse_second_state_change, relied_revision, request_after
+from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, open_mailbox, unread_names
+from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name, signals_in
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import (
     add_blocker,
@@ -44,6 +47,7 @@ if TYPE_CHECKING:
 
 COPYING: Final = pause_blocker("its journal is being copied; if this stays, cancel it and fork again")
 TAGS_LEFT_OUT: Final = frozenset({SCHEDULE_TAG, *TRACE_TAGS.values()})
+SIGNALS_COPIED_MAX: Final = 256
 
 
 def _reads(args: CopyJournalArgs) -> tuple[Key, ...]:
@@ -61,7 +65,8 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         ExecutionNotFound: the original execution does not exist.
         Contention: the original was replayed during the copy.
         LaneClosed: the original's lane does not accept submissions.
-        ReplayNotAllowed: see ``refuse_undone``, ``corrected_submission`` and ``refuse_journal``.
+        ReplayNotAllowed: see ``refuse_undone``, ``corrected_submission``, ``refuse_journal`` and
+            ``_copy_mailbox``.
     """
     original = work.execution(args.request.execution_id)
     fork = work.read(Execution, args.fork_id)
@@ -74,6 +79,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         refuse_fork_without_original(work, original, entries, is_whole=args.is_last)
         refuse_undone(original, entries, args.request.step)
         fork = _create_fork(work, original, args)
+        _copy_mailbox(work, original, fork, may_skip=args.request.trust_journal)
     elif _is_undone(original, entries):
         cancel(work, work.edit(fork), "its original was rolled back while its journal was copied", "fork")
         return False
@@ -191,3 +197,39 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         work, "forked", execution=original, fork_id=args.fork_id, step=request.step, reason=request.reason
     )
     return fork
+
+
+def _copy_mailbox(work: Work, original: Execution, fork: Execution, *, may_skip: bool) -> None:
+    """Give a fork its original's unread signals, except answers to the original's own waitpoints.
+
+    Raises:
+        ReplayNotAllowed: the signals do not fit into one commit, and ``may_skip`` is false.
+    """
+    source = find_mailbox(work, original) if original.has_mailbox else None
+    count = count_by_name(source, reserved=False).total()
+    if source is None or not count:
+        return
+    unread = signals_in(work, source) if count <= SIGNALS_COPIED_MAX else ()
+    identities = [f"{original.execution_id}/{one.sequence}" for one in unread if not one.only_for]
+    signals = [signal for signal in work.read_all(Signal, identities) if signal is not None]
+    if count > SIGNALS_COPIED_MAX or sum(len(one.payload or b"") for one in signals) > SUBMIT_BYTES_MAX:
+        if may_skip:
+            return
+        raise errors.ReplayNotAllowed(
+            f"The execution's {count} unread signals ({', '.join(unread_names(source))}) are too many or too "
+            "large to copy. Replay it with its journal, or pass trust_journal to fork without them.",
+            execution_id=original.execution_id,
+        )
+    mailbox = open_mailbox(work, fork)
+    for sequence, signal in enumerate(signals, 1):
+        copy = replace(
+            signal,
+            execution_id=fork.execution_id,
+            sequence=sequence,
+            waitpoint_id=mailbox.waitpoint_id,
+            waitpoint_key=mailbox.waitpoint_key,
+        )
+        work.add(copy)
+        append_signal(work, mailbox, buffered_signal(copy))
+    fork.signal_count = mailbox.signal_count = len(signals)
+    mailbox.last_signal_at = work.now
