@@ -66,7 +66,8 @@ class World:
         assert (running.get(), tenant.get(None)) == (task.execution_id, task.tags.get("pairs.tenant"))
         assert tenant.get(None) == ("acme" if job["name"] == "for acme" else None)
         first = Execution(task.kind, job["name"], trial.life)
-        self.execution = trial.ledger.executions.setdefault(task.idempotency_key, first)
+        generation = task.idempotency_key.rpartition("/")[2]
+        self.execution = trial.ledger.executions.setdefault(f"{task.execution_id}/{generation}", first)
 
     def effect(self, name, **spent):
         """Call a service in a step, and return its receipt. The main handler's calls can be made to fail."""
