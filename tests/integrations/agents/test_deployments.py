@@ -171,3 +171,42 @@ async def test_a_retry_does_not_take_the_responses_of_an_agent_that_has_cleaned_
     async with simulate(ff):
         assert await (await ff.submit(chat)).result() == "paid"
     assert paid == [1, 3]
+
+
+@pytest.mark.parametrize("failing", ["first request", "tool", "second request"])
+async def test_each_item_of_a_loop_keeps_the_answer_of_its_own_agent(failing):
+    ff, looked_up, outages = FlowFabric(), [], {failing}
+
+    def fail_at(point):
+        if point in outages:
+            outages.clear()
+            raise ConnectionError
+
+    async def model(messages, info):
+        ticket = messages[0].parts[-1].content
+        fail_at("first request" if len(messages) == 1 else "second request")
+        first = len(messages) == 1
+        return ModelResponse([ToolCallPart("look_up", {"ticket": ticket}) if first else TextPart(ticket)])
+
+    agent = Agent(FunctionModel(model), name="desk", capabilities=[FlowFabricDurability()])
+
+    @agent.tool_plain
+    async def look_up(ticket: str) -> None:
+        fail_at("tool")
+        looked_up.append(ticket)
+
+    @ff.handler(retries=1)
+    async def answer(task: Task):
+        answers, failures = [], []
+        for ticket in "abc":
+            try:
+                answers.append((await run_agent(task, agent, ticket)).output)
+            except ConnectionError as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+        return answers
+
+    async with simulate(ff):
+        assert await (await ff.submit(answer)).result(timeout=20) == list("abc")
+    assert sorted(looked_up) == list("abc")

@@ -528,8 +528,8 @@ async def test_an_answer_never_moves_to_another_item(ff, sim, did, loop, items):
         await sim.advance(60)
         if await run.state() == "suspended":
             await (run.refuse if asked[-1] == "b" else run.approve)(by="ops")
-    if loop is each_success:
-        assert (sorted(did), await run.state()) == (sorted(set(items) - {"b"}), "completed")
+    if (loop, items) == (each_success, "abc"):
+        assert (did, await run.state()) == (["c", "a"], "completed")
     else:
         assert (did, await run.state()) == (list(items[2:]), "waiting")
 
@@ -570,3 +570,76 @@ async def test_a_map_over_the_successes_repeats_none(ff, sim, did, wrap, sent):
     run = await ff.submit(order)
     await sim.advance(300)
     assert ("".join(did), await run.state()) == (sent, "completed" if len(sent) == 3 else "waiting")
+
+
+@pytest.mark.parametrize(
+    ("act", "acts"),
+    [
+        (lambda task, did, done: len(done) == 2 and task.step("number", next_number, "invoice"), []),
+        (
+            lambda task, did, done: len(done) % 2 == 0 and task.step("flush", did.append, "".join(done[-2:])),
+            ["bc"],
+        ),
+        (lambda task, did, done: len(done) == 1 and task.wait_for_signal("go"), []),
+    ],
+    ids=["once", "batch", "signal"],
+)
+async def test_a_call_that_the_retry_reaches_at_an_earlier_item_is_held_back(ff, sim, did, act, acts):
+    check = check_failing_once("a")
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        done = []
+
+        async def count(item):
+            done.append(item)
+            if call := act(task, did, done):
+                await call
+
+        await each_success(task, check, "abcd", count)
+
+    run = await ff.submit(order)
+    await run.signal("go")
+    await sim.advance(300)
+    assert (did, await run.state()) == (acts, "waiting")
+
+
+@pytest.mark.parametrize(("bad", "address"), [("a", str), ("b", str.upper)])
+async def test_plain_arguments_tell_the_calls_of_one_object_apart(ff, sim, did, bad, address):
+    check = check_failing_once(bad)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        results = await task.map(check, list("ab"), return_exceptions=True)
+        await task.step("audit", did.append, "checked")
+        for item, result in zip("ab", results, strict=True):
+            if result is None:
+                await task.step("mail", did.append, address(item))
+        for failure in filter(None, results):
+            raise failure
+
+    await (await ff.submit(order)).result(timeout=20)
+    assert sorted(did) == sorted(["checked", address("a"), address("b")])
+
+
+def append_line(path, text):
+    with path.open("a") as file:
+        file.write(text)
+
+
+async def test_an_equal_step_without_a_result_may_come_at_an_earlier_item(ff, sim, tmp_path):
+    check, path = check_failing_once("a"), tmp_path / "invoices"
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        done = []
+
+        async def count(item):
+            done.append(item)
+            if len(done) == 2:
+                await task.step("invoice", append_line, path, "order 7")
+
+        await each_success(task, check, "abcd", count)
+
+    await (await ff.submit(order)).result(timeout=20)
+    assert path.read_text() == "order 7"

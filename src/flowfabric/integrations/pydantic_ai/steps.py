@@ -37,6 +37,7 @@ from pydantic_ai.exceptions import (
     UsageLimitExceeded,
     UserError,
 )
+from pydantic_ai.messages import ModelResponse
 
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.integrations.pydantic_ai.context import agent_branch, current_context, tool_call_branch, using
@@ -122,7 +123,7 @@ class StepBackend(JournalCallableOperationBackend[None]):
 
         is_request = isinstance(operation_id, ModelRequestId)
         if is_request and ctx is not None:
-            set_purpose(step, ctx.prompt, ctx.run_step)
+            set_purpose(step, ctx.prompt, _latest_response(ctx))
         try:
             recorded = await (turn_step(name, step) if is_request else context.task.step(name, step))
         except Exception as error:
@@ -156,6 +157,14 @@ class _InToolCall(Generic[P, W, R]):
         finally:
             with suppress(ValueError):  # the garbage collector may close a coroutine in another context
                 _params.reset(token)
+
+
+def _latest_response(ctx: RunContext[Any]) -> tuple[Any, ...] | None:
+    """Return what identifies the response that a request continues, or None for an agent's first request."""
+    for message in reversed(ctx.messages if ctx.run_step > 1 else ()):
+        if isinstance(message, ModelResponse):
+            return ctx.run_step, message.timestamp.timestamp(), message.provider_response_id
+    return None
 
 
 def _context_in(params: Any) -> tuple[str, RunContext[Any] | None]:

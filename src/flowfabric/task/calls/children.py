@@ -12,7 +12,6 @@ import functools
 import itertools
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
@@ -36,6 +35,7 @@ from flowfabric.reruns.branches import current_lineage, current_members, is_insi
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
+from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.journal.waits import Wait
 from flowfabric.util.arguments import refusal
 
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.corrections import Correction
     from flowfabric.task.journal.journal import JournalCall
     from flowfabric.task.runtime import Runtime
-
-_NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
 
 _EFFECTS: Final = frozenset({Role.STEP, Role.CHILDREN, Role.SUBMISSION})
 
@@ -293,7 +291,7 @@ class Group:
         recorded = None if self._result_key is None else journal.recorded.get(self._result_key)
         if recorded is not None:
             await self._end_wait(call, deadline, recorded.recorded_at)
-            return None if recorded.value == _NO_RESULT else journal.value_of(recorded, self.result_type)
+            return None if recorded.value == NO_RESULT else journal.value_of(recorded, self.result_type)
         [view] = await self._until_decided(call, deadline)
         try:
             return self.result_of(view)

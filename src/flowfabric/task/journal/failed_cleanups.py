@@ -8,9 +8,9 @@ and calls of that name skip its number unless they take it:
   arguments, if the retry has failed at the same point.
 - A record from after a caught failure also has a place. If its arguments do not identify it, or it follows
   an item of a loop that has succeeded, only a call at that place takes it.
-- A call there with other arguments is a new one if it comes from another line, or differs only in taking
-  an argument or the result of a call that had failed. Otherwise it may be the same call, and the execution
-  is held back.
+- Any other call is compared with the free records, except those that each successful item has for itself.
+  It is new if it comes from another line, or differs only in taking an argument or the result of a call that
+  had failed. Otherwise it may be the same call, and the execution is held back.
 - Equal calls at one place may each belong to another item. If the retry makes one more of them, or a new
   call that may depend on their results, the execution is held back too.
 
@@ -20,6 +20,7 @@ name. The same rules apply to the tries of a step.
 
 from __future__ import annotations
 
+import operator
 import re
 from collections import Counter, defaultdict, deque
 from enum import Enum, auto
@@ -30,9 +31,10 @@ import msgspec
 from flowfabric.core.roles import JournalKey, Role, shown_parts, split
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import value_digest
+from flowfabric.task.journal.step_values import NO_RESULT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.journal.entries import Entries
@@ -79,6 +81,7 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
         site: a digest of the lines of the handler's code that made the call.
         point: a digest of the failed calls behind the reaction and of the progress so far, or 0.
         path: the path of the branch that reacted. The call may be in a branch that this one started.
+        has_purpose: whether an integration has stated what the step is for.
         place: None for a call that was made while the exception was passing.
     """
 
@@ -91,6 +94,7 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
     site: int
     point: int
     path: str
+    has_purpose: bool = False
     place: Place | None = None
 
 
@@ -127,7 +131,10 @@ class FailedCleanups:
         self._counts: Counter[object] = Counter()
         """The numbers of marked calls, by unnumbered name and function, and by these and the fingerprint."""
         self._most_alike = 0
-        """The greatest number of equal marked calls, among those in ``_assumed``."""
+        """The greatest number of equal marked calls, among those in ``_assumed`` that have a result."""
+        self._first_hidden: dict[tuple[str, int], Sequence[Any]] = {}
+        self._with_other_objects: set[tuple[str, int]] = set()
+        """The names and functions whose calls in this run were not all given the same objects."""
         for marker in markers:
             self.add(journal.value_of(marker, CleanupCall))
 
@@ -136,12 +143,13 @@ class FailedCleanups:
         return name in self.marked or (bool(self._in_branches) and _unnumbered(name) in self._in_branches)
 
     def choose(
-        self, call: CleanupCall, *, is_reacting: bool, repetition: Repetition
+        self, call: CleanupCall, hidden: Sequence[Any], *, is_reacting: bool, repetition: Repetition
     ) -> tuple[JournalKey, int]:
         """Return the journal key for a call, and its name's new count of used ordinals.
 
         Args:
             call: the call. Its ordinal is the number of its name's ordinals that were used or skipped.
+            hidden: the objects that the call is given, and that its fingerprint does not cover.
             is_reacting: whether an exception is passing.
             repetition: what it means to make the call once more.
 
@@ -151,6 +159,9 @@ class FailedCleanups:
         journal, name, count = self._journal, call.name, call.ordinal
         while count in self.marked.get(name, ()):
             count += 1
+        first = self._first_hidden.setdefault(_kind(call), hidden)
+        if len(first) != len(hidden) or any(map(operator.is_not, first, hidden)):
+            self._with_other_objects.add(_kind(call))
         # A rollback repeats the failed attempt's cleanup, whatever its arguments are now.
         keys = (
             (call.fingerprint, call.function),
@@ -162,20 +173,28 @@ class FailedCleanups:
 
         doubtful: list[CleanupCall] = []
         for one in (self.marked[name][ordinal] for ordinal in self._offered(name, "placed")):
-            if one.ordinal < count and one.function == call.function and self._is_at(one):
-                if one.fingerprint == call.fingerprint:
+            if one.ordinal < count and one.function == call.function:
+                is_here, is_equal = self._is_at(one), one.fingerprint == call.fingerprint
+                if is_equal and (
+                    is_here or (one.is_exact and not (_is_routine(one) or self._has_result(one)))
+                ):
                     return self._take(one, repetition), count
-                doubtful += [one] if self._may_be_same(one, call) else []
+                # Only a routine call is known to belong to its item. The retry may make any other earlier.
+                is_candidate = is_here or not (_is_routine(one) or journal.repeats_failures)
+                matters = repetition is Repetition.HARMFUL or (
+                    repetition is Repetition.ASKS_AGAIN and is_equal
+                )
+                if is_candidate and matters and self._may_be_same(one, call):
+                    doubtful.append(one)
         if (name, count) in journal.recorded:
             return (name, count), count + 1
         if (other := self._in_other_branch(call)) is not None:
             # The call's own number stays free, so that a re-run chooses the same.
             return self._take(other, repetition), count + 1
-        is_doubtful = bool(doubtful) and repetition is Repetition.HARMFUL
         if journal.repeats_failures:
-            if is_doubtful:
+            if doubtful:
                 return self._take(doubtful[0], repetition), count
-        elif is_doubtful or self._is_extra(call):
+        elif doubtful or self._is_extra(call):
             journal.leased.hold_back(
                 f"an earlier attempt went on after a failure and made the call "
                 f"{shown_parts(journal.full_names.get(name, name))[1]!r}. The failure has gone, and it is "
@@ -247,7 +266,9 @@ class FailedCleanups:
         assert last.place is not None
         if (last.site != call.site and last.place.release == self._release) or not self._is_at(last):
             return False
-        return last.fingerprint == call.fingerprint or not (last.is_exact or self._is_for_retried(last, call))
+        if last.fingerprint == call.fingerprint:
+            return True
+        return _kind(call) in self._with_other_objects and not self._is_for_retried(last, call)
 
     def _is_for_retried(self, marked: CleanupCall, call: CleanupCall) -> bool:
         """Return whether a call differs from a marked one only in values of calls that had failed."""
@@ -255,6 +276,10 @@ class FailedCleanups:
             return False
         changed = {new for old, new in zip(marked.values, call.values, strict=True) if old != new}
         return bool(changed) and changed <= self._retried_values
+
+    def _has_result(self, marked: CleanupCall) -> bool:
+        entry = self._journal.recorded.get((marked.name, marked.ordinal))
+        return not marked.function or entry is None or entry.value != NO_RESULT
 
     def _is_at(self, marked: CleanupCall) -> bool:
         """Return whether this run is at the place of a marked call."""
@@ -275,8 +300,13 @@ class FailedCleanups:
             kind = _kind(marked)
             self._assumed[kind].pop(marked.fingerprint, None)
             self._assumed[kind][marked.fingerprint] = marked
-            self._most_alike = max(self._most_alike, self._counts[kind, marked.fingerprint])
+            if self._has_result(marked):
+                self._most_alike = max(self._most_alike, self._counts[kind, marked.fingerprint])
         return marked.name, marked.ordinal
+
+
+def _is_routine(marked: CleanupCall) -> bool:
+    return marked.place is not None and marked.place.is_routine
 
 
 def _may_move(marked: CleanupCall) -> bool:

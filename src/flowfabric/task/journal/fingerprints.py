@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -31,6 +31,18 @@ _PURPOSE: Final = "_flowfabric_purpose"
 _LARGE_BYTES: Final = 16_384
 _LARGE_VALUES_MAX: Final = 256
 _large_digests: Final[dict[bytes, int]] = {}
+
+
+class Purpose(NamedTuple):
+    """What an integration's step is for.
+
+    Attributes:
+        subject: what stands for the step's arguments, such as a prompt.
+        follows: what identifies the recorded result that the step continues, if any. No other step has it.
+    """
+
+    subject: Any
+    follows: Any
 
 
 def _plain(value: Any) -> Any:
@@ -72,16 +84,32 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
 def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
     """Return the fingerprint by which a retry recognises a step. It covers names and whole collections."""
     if not (function.args or function.keywords):
-        if isinstance(function.func, FunctionType) and _PURPOSE in vars(function.func):
-            return digest_of(name, vars(function.func)[_PURPOSE])
-        return fingerprint_of(name, function)[0]
+        purpose = purpose_of(function)
+        return fingerprint_of(name, function)[0] if purpose is None else digest_of(name, purpose)
     keywords = {key: value_digest(value) for key, value in function.keywords.items()}
     return digest_of(name, [*map(value_digest, function.args), keywords])
 
 
-def set_purpose(function: Callable[[], Any], *values: Any) -> None:
+def set_purpose(function: Callable[[], Any], subject: Any, follows: Any = None) -> None:
     """Give a step's function without arguments the values by which a retry tells its uses apart."""
-    setattr(function, _PURPOSE, values)
+    setattr(function, _PURPOSE, Purpose(subject, follows))
+
+
+def purpose_of(arguments: Any) -> Purpose | None:
+    """Return the purpose of a step's function, if ``arguments`` is such a function and has one."""
+    is_function = isinstance(arguments, functools.partial) and isinstance(arguments.func, FunctionType)
+    return vars(arguments.func).get(_PURPOSE) if is_function else None
+
+
+def hidden_objects(function: functools.partial[Any]) -> list[Any]:
+    """Return what a step is given beyond its fingerprint, such as a client or the object of a method."""
+    hidden = []
+    for one in (function.func, *values_of(function)):
+        if callable(one):
+            hidden.append(getattr(one, "__self__", one))
+        elif not _is_plain(one):
+            hidden.append(one)
+    return hidden
 
 
 def has_plain_arguments(function: functools.partial[Any]) -> bool:
@@ -90,8 +118,12 @@ def has_plain_arguments(function: functools.partial[Any]) -> bool:
     if any(map(_binds_values, (function.func, *filter(callable, given)))):
         return False
     arguments = [one for one in given if not callable(one)]
+    return bool(arguments) and all(map(_is_plain, arguments))
+
+
+def _is_plain(value: Any) -> bool:
     with suppress(Exception):  # encoding fails for other objects, cycles and huge integers
-        return bool(arguments and _encode_plain([*map(_text, arguments)]))
+        return bool(_encode_plain(_text(value)))
     return False
 
 
@@ -105,6 +137,8 @@ def _binds_values(function: Any) -> bool:
 
 def values_of(arguments: Any) -> Sequence[Any]:
     """Return the values among a step's function with its arguments, or among another call's arguments."""
+    if (purpose := purpose_of(arguments)) is not None:
+        return (purpose.subject,)
     if isinstance(arguments, functools.partial):
         return *arguments.args, *arguments.keywords.values()
     return arguments if isinstance(arguments, (list, tuple)) else ()

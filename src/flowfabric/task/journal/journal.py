@@ -41,7 +41,14 @@ from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
 from flowfabric.task.journal.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups, Repetition
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
-from flowfabric.task.journal.fingerprints import function_digest, has_plain_arguments, value_digest, values_of
+from flowfabric.task.journal.fingerprints import (
+    function_digest,
+    has_plain_arguments,
+    hidden_objects,
+    purpose_of,
+    value_digest,
+    values_of,
+)
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reactions import MadeCall, call_site, reactions
 from flowfabric.task.journal.reserved_blocks import reservations_around
@@ -264,20 +271,25 @@ class Journal(Entries):
             reacting.exception is not None or (log is not None and log.has_failed_before(reacting))
         ):
             reacting = reacting.begun_by
-        digest, is_step = fingerprint(), isinstance(arguments, partial)
+        digest, is_step, purpose = fingerprint(), isinstance(arguments, partial), purpose_of(arguments)
+        is_exact = has_plain_arguments(arguments) if is_step and purpose is None else bool(digest)
+        if purpose is not None and purpose.follows is not None:
+            repetition = Repetition.HARMLESS
         call = CleanupCall(
             *journal_key,
             fingerprint=digest,
             function=function_digest(arguments) if is_step else 0,
-            is_exact=has_plain_arguments(arguments) if is_step else bool(digest),
+            is_exact=is_exact,
             values=tuple(map(value_digest, values_of(arguments)[:VALUES_MAX])),
             site=call_site(branch),
             point=point,
             path=reacting.path,
+            has_purpose=purpose is not None,
         )
         if self.cleanups is not None:
+            hidden = hidden_objects(arguments) if is_step and not is_exact else ()
             journal_key, count = self.cleanups.choose(
-                call, is_reacting=error is not None, repetition=repetition
+                call, hidden, is_reacting=error is not None, repetition=repetition
             )
             self.cleanups.note_values(journal_key, values_of(arguments))
         if may_react and self.claim.journal_format >= FORMAT_4:

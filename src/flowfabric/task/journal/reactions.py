@@ -97,19 +97,30 @@ def _placed(
             items[-1][1].append(call)
         elif split(call.name)[0] == path:
             items.append(((call.name, call.ordinal), []))
-    # The last item ends with the code after the loop, so its own calls are known by the other items'.
-    usual = {_kind(call) for _, own in items[:-1] for call in own}
+    # The last item ends with the code after the loop, so one item alone does not show what is routine.
+    succeeded = [
+        {_kind(call) for call in own}
+        for after, own in items[1:]
+        if retried.isdisjoint((after, *map(_key, own)))
+    ]
+    usual = set.intersection(*succeeded) if len(succeeded) > 1 else set()
     for index, (after, own) in enumerate(items, 1):
         until = items[index][0] if index < len(items) else None
-        is_certain = index > 1 and after not in retried
-        is_item = is_certain and retried.isdisjoint((c.name, c.ordinal) for c in own)
+        is_item = is_certain = index > 1 and after not in retried
         for call in own:
             place = Place(after, until, is_certain, is_item and _kind(call) in usual, release)
             yield replace(call, place=place)
+            is_item = is_item and _key(call) not in retried
+
+
+def _key(call: CleanupCall) -> JournalKey:
+    return call.name, call.ordinal
 
 
 def _is_next_item(call: CleanupCall, failure: Failure, failed_name: str) -> bool:
     """Return whether a call is the failed one for another item. A step's name may include its item."""
+    if call.has_purpose:  # An item makes any number of these, so their positions mean nothing.
+        return False
     has_name = split(call.name)[1] == failed_name
     if not call.function:
         return has_name

@@ -43,6 +43,9 @@ _RUNNER_MODULES: Final = ("asyncio.", "uvloop.")
 
 _AWAITABLES: Final = (abc.Awaitable, abc.Coroutine)
 
+NO_RESULT: Final = msgspec.msgpack.encode((b"null", "json"))
+"""The recorded form of ``None``."""
+
 
 def step_bytes(name: str, value: Any, returns: Any) -> bytes:
     """Encode a step's result for the journal. Raise an error if a re-run would be unable to decode it."""
