@@ -171,30 +171,18 @@ class FailedCleanups:
             if (ordinal := next(self._offered(name, key), count)) < count:
                 return self._take(self.marked[name][ordinal], repetition), count
 
-        doubtful: list[CleanupCall] = []
-        for one in (self.marked[name][ordinal] for ordinal in self._offered(name, "placed")):
-            if one.ordinal < count and one.function == call.function:
-                is_here, is_equal = self._is_at(one), one.fingerprint == call.fingerprint
-                if is_equal and (
-                    is_here or (one.is_exact and not (_is_routine(one) or self._has_result(one)))
-                ):
-                    return self._take(one, repetition), count
-                # Only a routine call is known to belong to its item. The retry may make any other earlier.
-                is_candidate = is_here or not (_is_routine(one) or journal.repeats_failures)
-                matters = repetition is Repetition.HARMFUL or (
-                    repetition is Repetition.ASKS_AGAIN and is_equal
-                )
-                if is_candidate and matters and self._may_be_same(one, call):
-                    doubtful.append(one)
+        own, doubtful = self._among_placed(call, count, repetition)
+        if own is not None:
+            return self._take(own, repetition), count
         if (name, count) in journal.recorded:
             return (name, count), count + 1
         if (other := self._in_other_branch(call)) is not None:
             # The call's own number stays free, so that a re-run chooses the same.
             return self._take(other, repetition), count + 1
         if journal.repeats_failures:
-            if doubtful:
-                return self._take(doubtful[0], repetition), count
-        elif doubtful or self._is_extra(call):
+            if doubtful is not None:
+                return self._take(doubtful, repetition), count
+        elif doubtful is not None or self._is_extra(call):
             journal.leased.hold_back(
                 f"an earlier attempt went on after a failure and made the call "
                 f"{shown_parts(journal.full_names.get(name, name))[1]!r}. The failure has gone, and it is "
@@ -238,6 +226,26 @@ class FailedCleanups:
         while ordinals and ordinals[0] in taken:
             ordinals.popleft()
         return (ordinal for ordinal in ordinals if ordinal not in taken)
+
+    def _among_placed(
+        self, call: CleanupCall, count: int, repetition: Repetition
+    ) -> tuple[CleanupCall | None, CleanupCall | None]:
+        """Return the call's own record below ``count``, or else the first record that may be its own."""
+        doubtful = None
+        for ordinal in self._offered(call.name, "placed"):
+            one = self.marked[call.name][ordinal]
+            if ordinal >= count or one.function != call.function:
+                continue
+            is_here, is_equal = self._is_at(one), one.fingerprint == call.fingerprint
+            # Only a routine call is known to belong to its item. The retry may make any other at another one.
+            is_loose = not _is_routine(one)
+            if is_equal and (is_here or (is_loose and one.is_exact and not self._has_result(one))):
+                return one, None
+            is_candidate = is_here or (is_loose and not self._journal.repeats_failures)
+            matters = repetition is Repetition.HARMFUL or (repetition is Repetition.ASKS_AGAIN and is_equal)
+            if doubtful is None and is_candidate and matters and self._may_be_same(one, call):
+                doubtful = one
+        return None, doubtful
 
     def _in_other_branch(self, call: CleanupCall) -> CleanupCall | None:
         """Return an equal marked call in a branch that has another number now."""
