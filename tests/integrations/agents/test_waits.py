@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
-from pydantic import AfterValidator, BaseModel
+from pydantic import AfterValidator, BaseModel, Field
 from pydantic_ai import Agent, DeferredToolResults
 from pydantic_ai.capabilities import HandleDeferredToolCalls, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelRateLimitError
@@ -103,6 +103,58 @@ async def test_an_edit_that_validation_changes_is_asked_about_again(ff, sim, *, 
         await run.approve("refund", by="ada", arguments={"amount": edit, "memo": "a"})
     await run.result()
     assert paid == [(1000, "a")]
+
+
+class Payout(BaseModel):
+    to: dict[Annotated[str, AfterValidator(str.lower)], int]
+    dry_run: bool = Field(default_factory=bool)
+    account: str = Field("main", exclude=True)
+
+
+async def paying(ff, sim, paid, sent):
+    async def model(messages, info):
+        call = ToolCallPart("pay", {"payout": sent, "memo": "a"})
+        return ModelResponse([TextPart("done") if messages[1:] else call])
+
+    async def pay(payout: Payout, memo: str) -> None:
+        paid.append(payout)
+
+    agent = Agent(FunctionModel(model), name="shop", capabilities=[FlowFabricDurability()])
+    agent.tool_plain(requires_approval=True)(pay)
+    run = await submit(ff, agent, approval={"editable": True})
+    await sim.settle()
+    return run
+
+
+@pytest.mark.parametrize("journal_format", [3, 4])
+@pytest.mark.parametrize("to", [{"ann": 9}, {}, {"bob": 5}, {"bob": 9, "ann": 1}, {"cy": 1}])
+async def test_an_edit_replaces_keys_that_validation_has_respelled(ff, sim, monkeypatch, to, journal_format):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    paid = []
+    run = await paying(ff, sim, paid, {"to": {"Bob": 9, "Cy": 1}})
+    await run.approve("pay", by="ada", arguments={"payout": {"to": to, "dry_run": False}, "memo": "a"})
+    await run.result()
+    assert paid == [Payout(to=to)]
+
+
+async def test_an_edit_keeps_a_field_that_is_not_shown(ff, sim):
+    paid = []
+    run = await paying(ff, sim, paid, {"to": {"bob": 9}, "account": "petty"})
+    await run.approve("pay", by="ada", arguments={"payout": {"to": {}, "dry_run": False}, "memo": "a"})
+    await run.result()
+    assert paid == [Payout(to={}, account="petty")]
+
+
+async def test_an_edit_that_omits_a_nested_field_is_asked_about_again_with_the_default(ff, sim):
+    paid = []
+    run = await paying(ff, sim, paid, {"to": {"bob": 9}, "dry_run": True})
+    await run.approve("pay", by="ada", arguments={"payout": {"to": {"ann": 9}}, "memo": "a"})
+    await sim.settle()
+    assert [one.arguments["payout"] async for one in ff.approvals()] == [{"to": {"ann": 9}, "dry_run": False}]
+    assert paid == []
+    await run.approve("pay", by="ada")
+    await run.result()
+    assert paid == [Payout(to={"ann": 9})]
 
 
 @pytest.mark.parametrize("body", ["wörd\n" * 20_000, [{"row": row} for row in range(5_000)]], ids=type)

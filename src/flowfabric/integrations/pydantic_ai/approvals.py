@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from pydantic import ValidationError
@@ -63,11 +64,21 @@ async def wait_for_approvals(requests: DeferredToolRequests, ctx: RunContext[Any
             sent = call.args_as_dict() if override is None else override
             if parameter not in schema.get("properties", {}):
                 sent = _unwrapped(sent, parameter)
-            override = _with_edit(sent, _unwrapped(json.loads(whole), parameter), approved)
-            effective = None if has_old_journal else await _validated(ctx, replace(call, args=override))
-            if effective is None or _includes(_unwrapped(effective, parameter), approved):
+            current = _unwrapped(json.loads(whole), parameter)
+            override = _with_edit(sent, current, approved, keeps_unshown=False)
+            if has_old_journal:
                 return ToolApproved(override_args=override)
-            validated = effective  # The tool would get other values than the approved ones, so ask again.
+            # A key that was sent but not shown may be an alias or a hidden field, which must stay, or the
+            # original spelling of a key that the edit has removed. Only validation can tell.
+            changed = None
+            for candidate in (_with_edit(sent, current, approved, keeps_unshown=True), override):
+                effective = await _validated(ctx, replace(call, args=candidate))
+                if effective is not None and _is_same(_unwrapped(effective, parameter), approved):
+                    return ToolApproved(override_args=candidate)
+                changed = changed if effective is None else (candidate, effective)
+            if changed is None:
+                return ToolApproved(override_args=override)  # Pydantic AI reports the error to the model.
+            override, validated = changed  # The tool would get other values than were approved, so ask again.
 
     if len(calls) == 1 or context.has_old_names:
         decisions = [await decide(call) for call in calls]
@@ -93,34 +104,36 @@ def _unwrapped(arguments: Any, parameter: str | None) -> Any:
     return arguments[parameter] if is_wrapped else arguments
 
 
-def _with_edit(sent: Any, shown: Any, edit: Any) -> Any:
-    """Apply the differences between ``shown`` and ``edit`` to ``sent``, whose validated form is ``shown``."""
+def _with_edit(sent: Any, shown: Any, edit: Any, *, keeps_unshown: bool) -> Any:
+    """Apply the differences between ``shown`` and ``edit`` to ``sent``, whose validated form is ``shown``.
+
+    Where a changed object was sent with keys that are not shown, ``keeps_unshown`` says whether they stay or
+    the edit's members replace them.
+    """
     if _is_same(shown, edit):
         return sent
+    merge = partial(_with_edit, keeps_unshown=keeps_unshown)
     if all(isinstance(one, dict) for one in (sent, shown, edit)):
-        kept = {key: value for key, value in sent.items() if key in edit or key not in shown}
+        unshown = {key: value for key, value in sent.items() if key not in shown}
+        merged, is_replaced = (unshown, False) if keeps_unshown else ({}, bool(unshown))
         for key, value in edit.items():
             if key in sent and key in shown:
-                kept[key] = _with_edit(sent[key], shown[key], value)
-            elif key not in shown or not _is_same(shown[key], value):
-                kept[key] = value
-        return kept
+                merged[key] = merge(sent[key], shown[key], value)
+            elif is_replaced or key not in shown or not _is_same(shown[key], value):
+                merged[key] = value
+        return merged
     if all(isinstance(one, list) for one in (sent, shown, edit)) and len(sent) == len(shown) == len(edit):
-        return list(map(_with_edit, sent, shown, edit))
+        return list(map(merge, sent, shown, edit))
     return edit
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    return _includes(one, other) and _includes(other, one)
-
-
-def _includes(whole: Any, part: Any) -> bool:
-    """Return whether two JSON values are equal, apart from members that only ``whole`` has."""
-    if isinstance(whole, dict) and isinstance(part, dict):
-        return all(key in whole and _includes(whole[key], value) for key, value in part.items())
-    if isinstance(whole, list) and isinstance(part, list):
-        return len(whole) == len(part) and all(map(_includes, whole, part))
-    return bool(whole == part) and isinstance(whole, bool) == isinstance(part, bool)
+    """Return whether two JSON values are equal. Unlike in Python, a boolean never equals a number."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    return bool(one == other) and isinstance(one, bool) == isinstance(other, bool)
 
 
 async def _validated(ctx: RunContext[Any], call: ToolCallPart) -> Any:
@@ -129,7 +142,7 @@ async def _validated(ctx: RunContext[Any], call: ToolCallPart) -> Any:
     try:
         checked = await ctx.tool_manager.validate_tool_call(call, approved=True, wrap_validation_errors=False)
     except (ValidationError, ModelRetry, ToolFailed):
-        return None  # Pydantic AI tells the model.
+        return None
     arguments = to_jsonable_python(checked.validated_args, serialize_unknown=True, bytes_mode="base64")
     return json.loads(_json(arguments))
 
