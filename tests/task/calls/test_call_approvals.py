@@ -3,6 +3,7 @@
 import html
 import re
 import uuid
+from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from zoneinfo import ZoneInfo
@@ -275,3 +276,26 @@ async def test_an_edit_cannot_omit_a_parameter_but_may_drop_an_extra_keyword(ff,
     await run.approve("pay", by="ada", arguments={"cents": 5, "currency": "JPY"})
     await run.result()
     assert results == [{"cents": 5, "currency": "JPY"}]
+
+
+@dataclass
+class Transfer:
+    to: str
+    dry_run: bool = False
+
+
+async def test_an_edit_cannot_reset_a_nested_field_by_omitting_it(ff, sim):
+    def pay(one: Transfer | None, many: list[Transfer], named: dict[str, Transfer]) -> None: ...
+
+    dry = Transfer("a", dry_run=True)
+    proposed = {"one": dry, "many": [Transfer("a"), dry], "named": {"x": dry, "y": dry}}
+    run, results = await asking(ff, sim, pay, proposed, editable=True)
+    before, short = (await open_approval(ff)).arguments, {"to": "b"}
+    with pytest.raises(InvalidInput, match=r"lacks many\.1\.dry_run, named\.x\.dry_run, one\.dry_run"):
+        await run.approve(
+            "pay", by="ada", arguments={"one": short, "many": [short] * 2, "named": {"x": short}}
+        )
+    assert (await open_approval(ff)).arguments == before
+    await run.approve("pay", by="ada", arguments={"one": None, "many": [short], "named": {}})
+    await run.result()
+    assert results == [{"one": None, "many": [Transfer("b")], "named": {}}]

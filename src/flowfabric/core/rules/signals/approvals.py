@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -59,6 +59,8 @@ from flowfabric.core.rules.suspensions.waitpoints import (
 from flowfabric.util.json_text import exact_text, parse_exact
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from flowfabric.core.work import Work
 
 
@@ -255,13 +257,41 @@ def _omitted_arguments(current: str, edit: object, schema: str) -> list[str]:
     An argument that the schema does not name, as for ``**kwargs``, has no default and may be removed.
     """
     try:
-        names = list(parse_exact(current).keys())
+        arguments = parse_exact(current)
+        names = list(arguments.keys())
     except (ValueError, AttributeError, RecursionError):
         return []
-    with suppress(ValueError, LookupError, TypeError, RecursionError):
-        parameters = parse_exact(schema)["properties"]["arguments"]["properties"]
-        names = [name for name in names if name in parameters]
-    return [name for name in names if not isinstance(edit, dict) or name not in edit]
+    nested: list[str] = []
+    with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        root = parse_exact(schema)
+        own = root["properties"]["arguments"]
+        names = [name for name in names if name in own["properties"]]
+        nested = list(_reset_fields(arguments, edit, own, root.get("$defs", {}), ""))
+    return [name for name in names if not isinstance(edit, dict) or name not in edit] or nested
+
+
+def _reset_fields(current: Any, edit: Any, schema: Any, definitions: Any, path: str) -> Iterator[str]:
+    """Yield the paths of the fields that an edit omits although their values are not the schema's defaults.
+
+    A union of several types is not examined, because the edit may have chosen another one.
+    """
+    if not isinstance(schema, dict):
+        return
+    options = [option for option in schema.get("anyOf", ()) if option != {"type": "null"}]
+    if "$ref" in schema:
+        options = [definitions.get(schema["$ref"].rpartition("/")[2])]
+    if len(options) == 1:
+        yield from _reset_fields(current, edit, options[0], definitions, path)
+    elif isinstance(current, list) and isinstance(edit, list):
+        for index, (old, new) in enumerate(zip(current, edit, strict=False)):
+            yield from _reset_fields(old, new, schema.get("items"), definitions, f"{path}{index}.")
+    elif isinstance(current, dict) and isinstance(edit, dict):
+        for name, value in current.items():
+            field = schema.get("properties", {}).get(name, schema.get("additionalProperties"))
+            if name in edit:
+                yield from _reset_fields(value, edit[name], field, definitions, f"{path}{name}.")
+            elif name in schema.get("properties", {}) and field.get("default", value) != value:
+                yield path + name
 
 
 def record_decision(work: Work, execution: Execution, waitpoint: Waitpoint) -> None:
