@@ -107,6 +107,8 @@ class JournalEntry(Value):
     signals: tuple[ResumeSignal, ...] = ()
     timed_out: bool = False
     """Whether the wait ended because it timed out."""
+    expiry_count: Ordinal = 0
+    """If the wait timed out on expired waitpoints, how many waits have done so, including this one."""
     is_checked: bool = False
     """Whether the wait's signals were validated against its payload schema when they were accepted."""
     started_at: TimestampMs | None = None

@@ -558,6 +558,7 @@ class Task(Claimed):
 
         Raises:
             SignalTimeout: the signal did not arrive in time.
+            PendingWaitpointExpired: ``waitpoint`` has expired, and an earlier wait has timed out for that.
             Unencodable: no payload can be decoded into ``payload_type``.
         """
         require_type(payload_type, f"the payload of {name!r}")

@@ -183,7 +183,79 @@ async def test_a_waitpoint_expires_during_a_wait(ff, sim, timeout) -> None:
     await sim.advance(590)
     assert await run.state() == "suspended"
     await sim.advance(20)
-    assert await run.state() == "completed"
+    assert await run.state() == "failed"
+    assert len(mailed) == (3 if timeout == 400 else 2)
+    await run.replay(keep_journal=True)
+    await sim.advance(100)
+    await answer(ff, run.execution_id, mailed[0], b'"yes"')
+    assert await run.result() == "yes"
+
+
+@pytest.mark.parametrize("place", ["handler", "step", "branch"])
+async def test_a_waitpoint_reports_its_expiry_as_a_timeout_only_once(ff, sim, place) -> None:
+    @ff.handler
+    async def remind(task: Task) -> Any:
+        question = await task.create_waitpoint("review", expires_in=250)
+
+        async def ask() -> str:
+            try:
+                return (await task.wait_for_signal("review", waitpoint=question, timeout=100)).payload
+            except (SignalTimeout, errors.PendingWaitpointExpired) as error:
+                return type(error).__name__
+
+        seen = []
+        for _ in range(5):
+            if place == "branch":
+                seen.append((await task.gather(ask(), task.sleep(1)))[0])
+            else:
+                seen.append(await (task.step("ask", ask) if place == "step" else ask()))
+            await task.step("note", len, seen)
+        await task.sleep(1_000)
+        return seen
+
+    run = await ff.submit(remind)
+    await sim.advance(2_000)
+    assert await run.result() == ["SignalTimeout"] * 3 + ["PendingWaitpointExpired"] * 2
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize(("expires_in", "tries"), [(100, 1), (150, 2), (9_000, 3)])
+async def test_a_timeout_is_retried_only_until_its_waitpoint_expires(ff, sim, expires_in, tries, is_in_step):
+    timeouts = []
+
+    @ff.handler(retries=0 if is_in_step else 2)
+    async def review(task: Task) -> None:
+        question = await task.create_waitpoint("review", expires_in=expires_in)
+
+        async def ask() -> None:
+            try:
+                await task.wait_for_signal("review", waitpoint=question, timeout=100)
+            except SignalTimeout:
+                timeouts.append(task.attempt)
+                raise
+
+        await (task.with_options(retries=2).step("ask", ask) if is_in_step else ask())
+
+    run = await ff.submit(review)
+    await sim.advance(1_000)
+    assert (await run.state(), len(timeouts)) == ("failed", tries)
+
+
+async def test_a_retry_of_the_code_that_handles_an_expiry_sees_the_timeout_again(ff, sim) -> None:
+    @ff.handler(retries=1)
+    async def review(task: Task) -> Any:
+        question = await task.create_waitpoint("review", expires_in=100)
+        try:
+            return await task.wait_for_signal("review", waitpoint=question)
+        except SignalTimeout as error:
+            if not attempts:
+                attempts.append(task.attempt)
+                raise ConnectionError from error
+            return "nobody"
+
+    attempts: list[int] = []
+    run = await ff.submit(review)
+    await sim.advance(200)
     assert await run.result() == "nobody"
 
 

@@ -24,6 +24,7 @@ class JournalRecord(Record):
     position: int = 0
     """The entry's position among those that a fork copied from the original execution. Used only in forks."""
     is_checked: bool = False
+    expiry_count: int = 0
     failed_try: FailedTry | None = None
     compensation: CompensationState | None = None
     started_at: int | None = None

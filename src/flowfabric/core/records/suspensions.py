@@ -130,6 +130,8 @@ class Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duration_ms: int
     ends_at: int
     replay_count: int
+    expiry_count: int = 0
+    """The number of waits that have timed out since ``ends_at``."""
 
 
 class Waitpoint(Record):

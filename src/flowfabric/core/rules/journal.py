@@ -318,6 +318,7 @@ def journal_wait(
     # A wait beside other branches may have lasted through several suspensions.
     uses = (waitpoint.wait for waitpoint in waitpoints if waitpoint.wait is not None)
     starts = (use.since for use in uses if (use.name, use.ordinal) == (pointer.name, pointer.ordinal))
+    timed_out = suspension.close_reason.startswith(TIMED_OUT)
     work.add(
         JournalRecord(
             execution_id=execution.execution_id,
@@ -329,11 +330,23 @@ def journal_wait(
             recorded_at=work.now,
             started_at=min(starts, default=suspension.created_at),
             value=_encode(satisfying_signals(work, suspension)),
-            timed_out=suspension.close_reason.startswith(TIMED_OUT),
+            timed_out=timed_out,
+            expiry_count=_count_expiry(work, waitpoints) if timed_out else 0,
             is_checked=is_checked,
             role=(Role.WAIT if pointer.kind is JournalKind.WAIT else Role.SLEEP).value,
         )
     )
+
+
+def _count_expiry(work: Work, waitpoints: Sequence[Waitpoint]) -> int:
+    """Count a timeout at its expired waitpoints, and return the lowest count: 0 if any has not expired."""
+    counts = []
+    for waitpoint in waitpoints:
+        if (lifetime := waitpoint.lifetime) is None or lifetime.ends_at > work.now:
+            return 0
+        counts.append(lifetime.expiry_count + 1)
+        work.edit(waitpoint).lifetime = replace(lifetime, expiry_count=counts[-1])
+    return min(counts, default=0)
 
 
 def journal_once(
@@ -415,6 +428,7 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         wake_at=record.wake_at,
         signals=signals,
         timed_out=record.timed_out,
+        expiry_count=record.expiry_count,
         is_checked=record.is_checked,
         started_at=record.started_at,
         failed_try=record.failed_try,

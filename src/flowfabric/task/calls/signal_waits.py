@@ -36,6 +36,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.engine.ids import new_suspension_id
+from flowfabric.handlers.exceptions import mark_final
 from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
@@ -124,12 +125,7 @@ async def wait_for_signal(
                     require_remaining_fit(entry, schema)
                 return await _kept(runtime, call, entry, received(entry, name, payload_type), payload_type)
             except SignalTimeout as error:
-                call.fails_again(
-                    error,
-                    attachment_key(wait.journal_key, Role.RESTART, 0),
-                    entry.recorded_at,
-                    role=Role.RESTART,
-                )
+                wait.fail(error, entry)
                 raise
             except Undecodable as error:
                 if call.was_acted_on(entry):
@@ -284,7 +280,19 @@ class SignalWait:
             )
             assert entry is not None
         note_end(self._call, entry)
+        if entry.expiry_count > 1 and not self._is_repeated:
+            # Another timeout at once would make a loop of reminders spin.
+            error = errors.PendingWaitpointExpired(waitpoint_id=waitpoints[0].waitpoint_id)
+            self.fail(error, entry)
+            raise error
         return entry
+
+    def fail(self, error: Exception, entry: JournalEntry) -> None:
+        """Fail the call for a timeout. A retry waits again, but only a replay renews an expired waitpoint."""
+        if entry.expiry_count:
+            mark_final(error)
+        marker = attachment_key(self.journal_key, Role.RESTART, 0)
+        self._call.fails_again(error, marker, entry.recorded_at, role=Role.RESTART)
 
     def _give_up(self) -> None:
         """Close the waitpoints of a cancelled wait.
