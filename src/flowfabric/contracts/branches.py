@@ -60,6 +60,8 @@ class BranchWait(Value):
     The worker sets this flag if an earlier wait on the same waitpoint ended but the handler did not use that
     wait's outcome.
     """
+    expires_with: WaitpointId | None = None
+    """A published waitpoint that this wait's own waitpoint replaces, and whose lifetime it takes over."""
 
 
 class QueuedWait(Value):

@@ -16,7 +16,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
-from flowfabric.testing import ManualClock
+from flowfabric.testing import ManualClock, simulate
 from tests.worker.stage import settled, until, until_state, working
 
 
@@ -288,3 +288,31 @@ async def test_a_replay_starts_the_lifetime_of_a_waitpoint_again(ff, sim, is_can
     await sim.advance(500)
     await answer(ff, run.execution_id, mailed[0], b'"yes"')
     assert await run.result() == "yes"
+
+
+def asking_app(text: str):
+    app = FlowFabric()
+
+    @app.handler(name="review")
+    async def review(task: Task) -> Any:
+        question = await task.create_waitpoint("review", expires_in=600)
+        answering = task.wait_for_signal("review", waitpoint=question, question=text)
+        return (await task.gather(answering, task.sleep(100)))[0].payload
+
+    return app, review
+
+
+async def test_a_changed_question_expires_with_its_published_waitpoint() -> None:
+    app, review = asking_app("Pay 5?")
+    async with simulate(app) as sim:
+        run = await app.submit(review)
+        await sim.deploy(asking_app("Pay 6?")[0])
+        for _ in range(2):
+            await sim.advance(590)
+            assert await run.state() == "suspended"
+            await sim.advance(20)
+            assert await run.state() == "failed"
+            await run.replay(keep_journal=True)
+        await sim.advance(590)
+        await run.signal("review", "yes")
+        assert await run.result() == "yes"

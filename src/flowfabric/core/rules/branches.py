@@ -91,6 +91,7 @@ from flowfabric.core.rules.suspensions.suspend import (
     use_pending,
 )
 from flowfabric.core.rules.suspensions.waitpoints import (
+    current_lifetime,
     find_waitpoint,
     open_waitpoints,
     reopen_waitpoint,
@@ -366,6 +367,10 @@ def _end_or_wait(
         waitpoint = _open_waitpoint(work, execution, binding, draft, reopens=wait.reopens)
         waitpoint.state = WaitpointState.ACTIVE
         waitpoints.append(waitpoint)
+        if wait.expires_with and waitpoint.lifetime is None:
+            replaced = find_waitpoint(work, execution.execution_id, wait.expires_with)
+            if replaced is not None and (lifetime := current_lifetime(work, execution, replaced)):
+                waitpoint.lifetime = work.edit(replaced).lifetime = lifetime
     deadline = _earliest(draft.timeout_at, _end_of_lifetimes(waitpoints))
     for binding, waitpoint in zip(wait.waitpoints, waitpoints, strict=True):
         store_wait_request(work, waitpoint, binding, replace(draft, timeout_at=deadline))

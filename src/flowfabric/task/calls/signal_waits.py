@@ -114,8 +114,11 @@ async def wait_for_signal(
         # The same waitpoint is reused after an invalid answer, so that its link accepts a corrected answer.
         binding, key = binding_at(wait.journal_key, schema)
         condition = Single(waitpoint_key=key, matcher=ByName(name=name))
+        replaced_id = published_id if published_id and isinstance(binding, FreshWaitpoint) else None
         while wait.journal_key[1] < U32_MAX:
-            entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
+            entry = await wait.outcome(
+                condition, (binding,), timeout_ms, reason, instead_of=unreadable, expires_with=replaced_id
+            )
             for signal in entry.signals:
                 runtime.leased.require_decoded(signal.payload, signal.payload_encoding)
             try:
@@ -246,6 +249,7 @@ class SignalWait:
         reason: SuspensionReasonCode,
         *,
         instead_of: UnreadableSignal | None = None,
+        expires_with: str | None = None,
     ) -> JournalEntry:
         """Wait for the journal entry that ends the wait. The handler may be suspended meanwhile."""
         journal, self.waitpoints = self._journal, waitpoints
@@ -272,6 +276,7 @@ class SignalWait:
                 resume_condition=condition,
                 timeout_at=timeout_at,
                 instead_of=instead_of,
+                expires_with=expires_with,
                 reopens=not published.isdisjoint(self._runtime.reopened),
             )
             unrecorded = self._deadline_key if deadline is None else None

@@ -100,6 +100,13 @@ def _lifetime(work: Work, execution: Execution, duration_ms: int) -> Lifetime:
     return Lifetime(duration_ms, min(work.now + duration_ms, SAFE_INTEGER_MAX), execution.replay_count)
 
 
+def current_lifetime(work: Work, execution: Execution, waitpoint: Waitpoint) -> Lifetime | None:
+    """Return the waitpoint's lifetime, or a new one if the execution has been replayed since it began."""
+    if waitpoint.lifetime is None or waitpoint.lifetime.replay_count == execution.replay_count:
+        return waitpoint.lifetime
+    return _lifetime(work, execution, waitpoint.lifetime.duration_ms)
+
+
 def is_wait_overdue(waitpoint: Waitpoint, now: int) -> bool:
     """Return whether a handler is still suspended at the waitpoint although its wait has timed out."""
     timeout_at = waitpoint.wait.timeout_at if waitpoint.wait else None
@@ -189,8 +196,7 @@ def reopen_waitpoint(work: Work, execution: Execution, waitpoint: Waitpoint) -> 
     if waitpoint.expires_at is not None:
         open_ms = waitpoint.expires_at - waitpoint.created_at
         waitpoint.expires_at = None if has_waited else min(work.now + open_ms, SAFE_INTEGER_MAX)
-    if waitpoint.lifetime is not None and waitpoint.lifetime.replay_count != execution.replay_count:
-        waitpoint.lifetime = _lifetime(work, execution, waitpoint.lifetime.duration_ms)
+    waitpoint.lifetime = current_lifetime(work, execution, waitpoint)
     waitpoint.state = WaitpointState.PENDING
     waitpoint.close_reason = ""
     waitpoint.closed_at = waitpoint.suspension_id = waitpoint.activated_at = None
