@@ -36,6 +36,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.engine.ids import new_suspension_id
+from flowfabric.handlers.exceptions import mark_final
 from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
@@ -113,8 +114,11 @@ async def wait_for_signal(
         # The same waitpoint is reused after an invalid answer, so that its link accepts a corrected answer.
         binding, key = binding_at(wait.journal_key, schema)
         condition = Single(waitpoint_key=key, matcher=ByName(name=name))
+        replaced_id = published_id if published_id and isinstance(binding, FreshWaitpoint) else None
         while wait.journal_key[1] < U32_MAX:
-            entry = await wait.outcome(condition, (binding,), timeout_ms, reason, instead_of=unreadable)
+            entry = await wait.outcome(
+                condition, (binding,), timeout_ms, reason, instead_of=unreadable, expires_with=replaced_id
+            )
             for signal in entry.signals:
                 runtime.leased.require_decoded(signal.payload, signal.payload_encoding)
             try:
@@ -124,12 +128,7 @@ async def wait_for_signal(
                     require_remaining_fit(entry, schema)
                 return await _kept(runtime, call, entry, received(entry, name, payload_type), payload_type)
             except SignalTimeout as error:
-                call.fails_again(
-                    error,
-                    attachment_key(wait.journal_key, Role.RESTART, 0),
-                    entry.recorded_at,
-                    role=Role.RESTART,
-                )
+                wait.fail(error, entry)
                 raise
             except Undecodable as error:
                 if call.was_acted_on(entry):
@@ -250,6 +249,7 @@ class SignalWait:
         reason: SuspensionReasonCode,
         *,
         instead_of: UnreadableSignal | None = None,
+        expires_with: str | None = None,
     ) -> JournalEntry:
         """Wait for the journal entry that ends the wait. The handler may be suspended meanwhile."""
         journal, self.waitpoints = self._journal, waitpoints
@@ -276,6 +276,7 @@ class SignalWait:
                 resume_condition=condition,
                 timeout_at=timeout_at,
                 instead_of=instead_of,
+                expires_with=expires_with,
                 reopens=not published.isdisjoint(self._runtime.reopened),
             )
             unrecorded = self._deadline_key if deadline is None else None
@@ -284,7 +285,19 @@ class SignalWait:
             )
             assert entry is not None
         note_end(self._call, entry)
+        if entry.expiry_count > 1 and not self._is_repeated:
+            # Another timeout at once would make a loop of reminders spin.
+            error = errors.PendingWaitpointExpired(waitpoint_id=waitpoints[0].waitpoint_id)
+            self.fail(error, entry)
+            raise error
         return entry
+
+    def fail(self, error: Exception, entry: JournalEntry) -> None:
+        """Fail the call for a timeout. A retry waits again, but only a replay renews an expired waitpoint."""
+        if entry.expiry_count:
+            mark_final(error)
+        marker = attachment_key(self.journal_key, Role.RESTART, 0)
+        self._call.fails_again(error, marker, entry.recorded_at, role=Role.RESTART)
 
     def _give_up(self) -> None:
         """Close the waitpoints of a cancelled wait.
