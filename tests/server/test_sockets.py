@@ -20,6 +20,9 @@ LAST = b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 SMUGGLED = b"GET /v1/server HTTP/1.1\r\nHost: localhost\r\n\r\n"
 CHUNKED = b"Transfer-Encoding: chunked\r\n"
 POST = b"POST /v1/flows HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+OFFER = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAEAAEAA\r\n"
+SUBMIT = POST.replace(b"flows", b"runs") + OFFER
+RUN = b'{"kind":"pay","input":"card 4242"}'
 
 
 async def exchange(port: int, *pieces: bytes, ends: bool = False) -> bytes:
@@ -55,6 +58,14 @@ DOUBTFUL = {
     + SMUGGLED,
     "chunks and a length": POST
     + b"Transfer-Encoding: chunked\r\nContent-Length: 6\r\n\r\n0\r\n\r\n"
+    + SMUGGLED,
+    "an upgrade with a length and chunks": POST
+    + OFFER
+    + b"Content-Length: 6\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+    + SMUGGLED,
+    "a tunnel with an upgrade": b"CONNECT /nothing HTTP/1.1\r\nHost: localhost\r\n"
+    + OFFER
+    + b"\r\n"
     + SMUGGLED,
     "a chunk beyond all numbers": POST
     + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -116,8 +127,34 @@ async def test_a_client_of_http_1_0_gets_no_chunks() -> None:
         assert b"connection: close" in head
 
 
-async def test_a_body_is_no_request() -> None:
-    length = b"Content-Length: %d\r\n\r\n" % len(SMUGGLED)
+@pytest.mark.parametrize(
+    "rest",
+    [
+        b"Content-Length: %d\r\n\r\n%b" % (len(RUN), RUN),
+        CHUNKED + b"\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(RUN), RUN),
+    ],
+    ids=["length", "chunks"],
+)
+async def test_a_request_that_offers_an_upgrade_keeps_its_body(rest: bytes) -> None:
+    last = SUBMIT + b"Connection: close\r\n" + rest
+    async with serving() as (_, port):
+        assert statuses(await exchange(port, SUBMIT + rest + GOOD + last + GOOD)) == [201, 200, 201]
+
+
+async def test_a_body_may_arrive_after_an_offer_to_upgrade() -> None:
+    async with serving() as (_, port), asyncio.timeout(PATIENCE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(SUBMIT + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(RUN))
+        asked = await reader.readuntil(b"\r\n\r\n")
+        writer.write(RUN + LAST)
+        answers = await reader.read()
+        writer.close()
+        assert statuses(asked + answers) == [100, 201, 200]
+
+
+@pytest.mark.parametrize("offer", [b"", OFFER], ids=["plain", "upgrade"])
+async def test_a_body_is_no_request(offer: bytes) -> None:
+    length = offer + b"Content-Length: %d\r\n\r\n" % len(SMUGGLED)
     async with serving() as (_, port):
         assert statuses(await exchange(port, POST + length + SMUGGLED + LAST)) == [400, 200]
 

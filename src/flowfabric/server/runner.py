@@ -40,6 +40,7 @@ BODY_IN_FIRST_READ: Final = 256 * 1_024
 The start of the body may arrive in the same socket read as the headers, and is counted with them.
 """
 VERSIONS: Final = ("1.0", "1.1")
+INVALID_REQUEST: Final = "Invalid HTTP request received."
 
 
 class CorkedTransport:
@@ -82,6 +83,9 @@ class GuardedProtocol(HttpToolsProtocol):
 
     If a request is rejected before its body has arrived, the rest of the body must arrive within the timeout
     for headers, so that a client cannot keep a connection open by sending forever.
+
+    An offer of another protocol, such as ``Upgrade: h2c``, is ignored. httptools skips the body of such a
+    request, so a new parser reads the request again without that header.
     """
 
     head_timeout_s: ClassVar[float]
@@ -95,6 +99,7 @@ class GuardedProtocol(HttpToolsProtocol):
         self._head_timer: asyncio.TimerHandle | None = None
         self._rest_timer: asyncio.TimerHandle | None = None
         self._is_arriving = self._is_in_head = False
+        self._head_without_upgrade = b""
         self._expect_head()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -110,7 +115,8 @@ class GuardedProtocol(HttpToolsProtocol):
             if self._head_bytes > HEAD_BYTES_MAX + BODY_IN_FIRST_READ:
                 self._reject("431 Request Header Fields Too Large")
                 return
-        super().data_received(data)
+        self._unset_keepalive_if_required()
+        self._parse(data)
         # Start the header timeout only if the headers are still incomplete. They nearly always arrive in one
         # piece.
         if self._is_in_head:
@@ -120,6 +126,24 @@ class GuardedProtocol(HttpToolsProtocol):
             # cancelled its keep-alive timer when the data arrived, and normally restarts the timer after the
             # response. There will be no response, so restart the timer here.
             self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
+
+    def _parse(self, data: bytes) -> None:
+        unparsed = [memoryview(data)]
+        while unparsed:
+            piece = unparsed.pop()
+            try:
+                self.parser.feed_data(piece)
+            except httptools.HttpParserError:
+                self.logger.warning(INVALID_REQUEST)
+                self.send_400_response(INVALID_REQUEST)
+                return
+            except httptools.HttpParserUpgrade as upgrade:
+                head, self._head_without_upgrade = self._head_without_upgrade, b""
+                if not head:  # CONNECT, whose data is no request
+                    return
+                self.parser = httptools.HttpRequestParser(self)
+                self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn's parser
+                unparsed += [piece[upgrade.args[0] :], memoryview(head)]
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
@@ -136,12 +160,19 @@ class GuardedProtocol(HttpToolsProtocol):
         version = self.parser.get_http_version()
         if version not in VERSIONS:
             raise httptools.HttpParserError("unsupported HTTP version")
+        if self.parser.should_upgrade() and any(name == b"upgrade" for name, _ in self.headers):
+            start = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, version.encode())
+            lines = [b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"]
+            self._head_without_upgrade = b"\r\n".join([start, *lines, b"", b""])
+            return
         super().on_headers_complete()
         if version == "1.0":
             self.cycle.send = _ended_by_closing(self.cycle)  # type: ignore[assignment, method-assign]
 
     def on_message_complete(self) -> None:
         """Record that the whole body has arrived."""
+        if self._head_without_upgrade:
+            return
         self._is_arriving = False
         self.scope[BODY_ARRIVED] = True  # type: ignore[typeddict-unknown-key]
         self._rest_arrived()
