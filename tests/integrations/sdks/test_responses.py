@@ -6,6 +6,7 @@ import gzip
 import logging
 import random
 import zlib
+from contextlib import suppress
 from urllib.parse import quote
 
 import httpx
@@ -265,3 +266,58 @@ async def test_a_response_keeps_the_encoding_that_a_hook_sets(ff, outcome, rerun
 
     await outcome(crawl)
     assert (seen, len(site.requests)) == (["café"] * 2, 1)
+
+
+PARTS = [b"one", b"and two", KEY[:9].encode(), KEY[9:].encode(), b"3"]
+
+
+class Parts(httpx.SyncByteStream, httpx.AsyncByteStream):
+    def __init__(self, error=None):
+        self.error = error
+
+    def __iter__(self):
+        yield from PARTS
+        if self.error:
+            raise self.error
+
+    async def __aiter__(self):
+        for part in self:
+            yield part
+
+
+@pytest.mark.parametrize("journal_format", [3, 4])
+@pytest.mark.parametrize("error", [None, httpx.ReadError("reset")], ids=["complete", "broken"])
+async def test_a_rerun_reads_a_stream_in_the_same_chunks(
+    ff, outcome, rerun, monkeypatch, *, journal_format, error
+):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    site, seen, saved = Site(lambda _: httpx.Response(200, stream=Parts(error))), [], []
+
+    async def save(part: bytes) -> None:
+        saved.append(part)
+
+    @ff.handler
+    async def copy(task: Task):
+        with suppress(httpx.ReadError):
+            async with site.client(task).stream("GET", "/", headers={"x-api-key": KEY}) as response:
+                async for part in response.aiter_bytes():
+                    seen.append(part)
+                    await task.step("save", save, part)
+        await rerun(task)
+
+    await outcome(copy)
+    assert (seen, saved, len(site.requests)) == (PARTS * 2, PARTS, 1)
+
+
+async def test_a_sync_retry_reads_a_stream_in_the_same_chunks(ff, outcome):
+    site, seen = Site(lambda _: httpx.Response(200, stream=Parts())), []
+
+    @ff.handler(retries=1)
+    def copy(task: SyncTask):
+        with site.client(task).stream("GET", "/") as response:
+            seen.append(list(response.iter_bytes()))
+        if len(seen) == 1:
+            raise ConnectionError
+
+    await outcome(copy)
+    assert (seen, len(site.requests)) == ([PARTS] * 2, 1)

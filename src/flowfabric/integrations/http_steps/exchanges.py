@@ -12,6 +12,8 @@ from datetime import timedelta
 from types import ModuleType
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from flowfabric.codec import Unencodable
 from flowfabric.integrations.http_steps.credentials import (
     ROUTING_COOKIES,
@@ -26,8 +28,10 @@ from flowfabric.integrations.http_steps.old_identities import old_identity_of
 from flowfabric.integrations.http_steps.recordings import (
     FailedResponse,
     Recording,
+    chunks_of,
     head_of,
     missing_places,
+    packed_ends,
     recording_of,
     restored,
     sent_request_of,
@@ -204,7 +208,8 @@ class Exchange:
             if isinstance(recorded, Recording) and not self._library.codes.is_error(recorded.status):
                 head, body = await self._restored(recorded)
                 transfer.add_head(head)
-                transfer.add_chunk(body)
+                for chunk in chunks_of(head, body):
+                    transfer.add_chunk(chunk)
 
         async def send() -> Recording:
             if self._request.method not in SAFE_METHODS and step.takes_place_of(f"{identity.label} "):
@@ -248,6 +253,8 @@ class Exchange:
                 )
             self._warn_of_cookies(response, answer)
             recording = await recording_of(response, body, self._identity.address, self._credentials)
+        if self._as_stream is not None and transfer.head is not None:
+            recording = replace(recording, chunk_ends=packed_ends(transfer.chunks))
         if problem is not None:
             raise FailedResponse(problem[0], recording, problem[1])
         return recording

@@ -6,6 +6,7 @@ In an error response it is masked, because libraries quote such a response in th
 
 from __future__ import annotations
 
+import itertools
 import uuid
 import zlib
 from typing import Any, Final
@@ -44,6 +45,7 @@ class Recording(msgspec.Struct, frozen=True, omit_defaults=True):
         extensions: the HTTP version and the reason phrase.
         placeholders: the places of the request's credentials, by the texts that stand for them.
         encoding: the text encoding, if a response hook has set or used it.
+        chunk_ends: where a stream's chunks end; see ``packed_ends``. If empty, the body is one chunk.
     """
 
     status: int
@@ -54,6 +56,7 @@ class Recording(msgspec.Struct, frozen=True, omit_defaults=True):
     redirects: list[Redirect] = []
     placeholders: dict[str, str] = {}
     encoding: str = ""
+    chunk_ends: bytes = b""
 
 
 class FailedResponse(Exception):
@@ -137,6 +140,21 @@ async def restored(recording: Recording, credentials: Credentials) -> tuple[Reco
     """Return a recording's head and body as the server has sent them. No place may be missing."""
     texts = {text: credentials.at(place) or MASK for text, place in recording.placeholders.items()}
     return _with_replaced(recording, await decompressed(recording.compressed_body), texts)
+
+
+def packed_ends(chunks: list[bytes]) -> bytes:
+    """Return the lengths of all chunks but the last. They are compressed, since a stream may have many."""
+    lengths = [len(chunk) for chunk in chunks[:-1]]
+    return zlib.compress(msgspec.msgpack.encode(lengths)) if lengths else b""
+
+
+def chunks_of(recording: Recording, body: bytes) -> list[bytes]:
+    """Split a restored body into the chunks that the reader got from the server."""
+    if not recording.chunk_ends:
+        return [body]
+    lengths = msgspec.msgpack.decode(zlib.decompress(recording.chunk_ends), type=list[int])
+    offsets = [0, *itertools.accumulate(lengths), len(body)]
+    return [body[start:end] for start, end in itertools.pairwise(offsets)]
 
 
 def _headers_of(response: Any) -> Headers:

@@ -70,11 +70,14 @@ class Transfer:
             self._wake()
 
     async def read(self) -> bytes:
-        """Return the next part of the body. Return no bytes at its end, once the step has ended."""
+        """Return the next chunk of the body. Return no bytes at its end, once the step has ended.
+
+        Chunks that are waiting are not joined, because a re-run must get the same ones at any speed.
+        """
         await self._until(lambda: self._position < len(self.chunks))
-        if unread := self.chunks[self._position :]:
-            self._position += len(unread)
-            return b"".join(unread)
+        if self._position < len(self.chunks):
+            self._position += 1
+            return self.chunks[self._position - 1]
         self._has_reported = True
         try:
             self.running.result()
