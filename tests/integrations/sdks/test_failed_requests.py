@@ -249,3 +249,34 @@ async def test_the_status_error_of_a_hook_is_resent_like_a_response(
         return seen
 
     assert ((await outcome(ask))[0], len(site.requests)) == expected
+
+
+@both
+@pytest.mark.parametrize("has_hook", [False, True])
+@pytest.mark.parametrize(
+    ("method", "redirect", "expected"),
+    [("POST", 303, (429, 2)), ("PUT", 302, (429, 2)), ("POST", 307, (200, 3)), ("GET", 303, (200, 3))],
+)
+async def test_a_request_that_was_accepted_with_a_redirect_is_not_resent(
+    ff, outcome, rerun, *, stream, has_hook, method, redirect, expected
+):
+    moved = httpx.Response(redirect, headers={"location": "/orders/1"})
+    site, seen = Site(script=[moved, httpx.Response(429, headers={"retry-after": "60"})]), []
+
+    async def check(response):
+        if has_hook and response.is_error:
+            response.raise_for_status()
+
+    @ff.handler
+    async def buy(task: Task):
+        client = site.client(task, follow_redirects=True, event_hooks={"response": [check]})
+        try:
+            response = await client.send(client.build_request(method, "/orders"), stream=stream)
+            await response.aread()
+        except httpx.HTTPStatusError as error:
+            response = error.response
+        seen.append((response.status_code, len(site.requests)))
+        await rerun(task)
+
+    await outcome(buy)
+    assert seen == [expected] * 2

@@ -155,6 +155,10 @@ class Exchange:
         """Return the wait after which the server asks for the request again, or None if it does not."""
         if response.status_code not in RESENT_STATUSES or "retry-after" not in response.headers:
             return None
+        if self._request.method not in SAFE_METHODS and response.request.method == "GET":
+            return (
+                None  # The server has accepted the request, and refused only the page that it redirects to.
+            )
         # An older journal has the resends despite this header.
         if response.headers.get("x-should-retry") == "false" and not self._run.has_old_journal:
             return None
