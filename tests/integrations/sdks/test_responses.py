@@ -10,11 +10,14 @@ from contextlib import suppress
 from urllib.parse import quote
 
 import httpx
+import httpx2
 import msgspec
 import pytest
 
 from flowfabric import SyncTask, Task
 from flowfabric.contracts import ExplainExecutionArgs
+from flowfabric.errors import InvalidInput
+from flowfabric.integrations.http_steps.clients import make_client
 from flowfabric.integrations.http_steps.credentials import Credentials
 from flowfabric.integrations.http_steps.identities import identity_of
 from flowfabric.integrations.http_steps.recordings import recording_of, restored
@@ -321,3 +324,47 @@ async def test_a_sync_retry_reads_a_stream_in_the_same_chunks(ff, outcome):
 
     await outcome(copy)
     assert (seen, len(site.requests)) == ([PARTS] * 2, 1)
+
+
+def encoding_client(library, task, encoding):
+    def respond(_):
+        return library.Response(200, headers={"content-encoding": encoding}, content=gzip.compress(b"text"))
+
+    return make_client(library, task, None, None, {"transport": library.MockTransport(respond)})
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+async def test_a_raw_read_of_a_decoded_stream_is_refused(ff, outcome, rerun, library):
+    @ff.handler
+    async def fetch_async(task: Task):
+        async with encoding_client(library, task, "gzip").stream("GET", "http://site.test") as response:
+            with pytest.raises(InvalidInput, match="Accept-Encoding: identity"):
+                response.aiter_raw()
+            lines = [line async for line in response.aiter_lines()]
+        await rerun(task)
+        return lines
+
+    @ff.handler
+    def fetch_sync(task: SyncTask):
+        with encoding_client(library, task, "GZIP").stream("GET", "http://site.test") as response:
+            with pytest.raises(InvalidInput, match="Accept-Encoding: identity"):
+                response.iter_raw()
+            return list(response.iter_lines())
+
+    assert (await outcome(fetch_async))[0] == await (await ff.submit(fetch_sync)).result() == ["text"]
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+@pytest.mark.parametrize("encoding", ["compress", "identity"])
+async def test_a_stream_that_is_not_decoded_keeps_its_encoding(ff, outcome, rerun, library, encoding):
+    seen = []
+
+    @ff.handler
+    async def download(task: Task):
+        async with encoding_client(library, task, encoding).stream("GET", "http://site.test") as response:
+            body = b"".join([part async for part in response.aiter_raw()])
+        seen.append((response.headers.get("content-encoding"), gzip.decompress(body)))
+        await rerun(task)
+
+    await outcome(download)
+    assert seen == [(encoding, b"text")] * 2

@@ -4,9 +4,12 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from flowfabric.errors import InvalidInput
 from flowfabric.integrations.http_steps.recordings import Headers, Recording
 
 
@@ -34,11 +37,30 @@ def build_response(library: ModuleType, client: Any, request: Any, head: Recordi
     built, response.headers = response.headers, _headers(library, head.headers)
     if not head.address:
         response.headers.update(built)  # Format 3 did not store the length.
-    if not is_whole and response.headers.pop("content-encoding", None):
+    if not is_whole and _is_decoded(library, response.headers):
+        del response.headers["content-encoding"]
         response.headers.pop("content-length", None)
+        response.iter_raw = functools.partial(_read_raw, library.Response.iter_raw, response)
+        response.aiter_raw = functools.partial(_read_raw, library.Response.aiter_raw, response)
     if response.has_redirect_location:
         response.next_request = client._build_redirect_request(request, response)
     return response
+
+
+def _is_decoded(library: ModuleType, headers: Any) -> bool:
+    names = {name.strip().lower() for name in headers.get_list("content-encoding", split_commas=True)}
+    return not (names - {"identity"}).isdisjoint(library._decoders.SUPPORTED_DECODERS)
+
+
+def _read_raw(method: Callable[..., Any], response: Any, chunk_size: int | None = None) -> Any:
+    """Refuse a raw read of a decoded body, unless ``iter_bytes`` makes it, which creates a decoder first."""
+    if not hasattr(response, "_decoder"):
+        raise InvalidInput(
+            f"{method.__name__}() cannot return the bytes that the server has sent, because http_client "
+            "records this body without its Content-Encoding. Read the decoded bytes, send the header "
+            "Accept-Encoding: identity, or make this request with an ordinary client in a step."
+        )
+    return method(response, chunk_size)
 
 
 def _headers(library: ModuleType, headers: Headers) -> Any:
