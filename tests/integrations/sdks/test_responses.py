@@ -6,14 +6,18 @@ import gzip
 import logging
 import random
 import zlib
+from contextlib import suppress
 from urllib.parse import quote
 
 import httpx
+import httpx2
 import msgspec
 import pytest
 
 from flowfabric import SyncTask, Task
 from flowfabric.contracts import ExplainExecutionArgs
+from flowfabric.errors import InvalidInput
+from flowfabric.integrations.http_steps.clients import make_client
 from flowfabric.integrations.http_steps.credentials import Credentials
 from flowfabric.integrations.http_steps.identities import identity_of
 from flowfabric.integrations.http_steps.recordings import recording_of, restored
@@ -265,3 +269,102 @@ async def test_a_response_keeps_the_encoding_that_a_hook_sets(ff, outcome, rerun
 
     await outcome(crawl)
     assert (seen, len(site.requests)) == (["café"] * 2, 1)
+
+
+PARTS = [b"one", b"and two", KEY[:9].encode(), KEY[9:].encode(), b"3"]
+
+
+class Parts(httpx.SyncByteStream, httpx.AsyncByteStream):
+    def __init__(self, error=None):
+        self.error = error
+
+    def __iter__(self):
+        yield from PARTS
+        if self.error:
+            raise self.error
+
+    async def __aiter__(self):
+        for part in self:
+            yield part
+
+
+@pytest.mark.parametrize("journal_format", [3, 4])
+@pytest.mark.parametrize("error", [None, httpx.ReadError("reset")], ids=["complete", "broken"])
+async def test_a_rerun_reads_a_stream_in_the_same_chunks(
+    ff, outcome, rerun, monkeypatch, *, journal_format, error
+):
+    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    site, seen, saved = Site(lambda _: httpx.Response(200, stream=Parts(error))), [], []
+
+    async def save(part: bytes) -> None:
+        saved.append(part)
+
+    @ff.handler
+    async def copy(task: Task):
+        with suppress(httpx.ReadError):
+            async with site.client(task).stream("GET", "/", headers={"x-api-key": KEY}) as response:
+                async for part in response.aiter_bytes():
+                    seen.append(part)
+                    await task.step("save", save, part)
+        await rerun(task)
+
+    await outcome(copy)
+    assert (seen, saved, len(site.requests)) == (PARTS * 2, PARTS, 1)
+
+
+async def test_a_sync_retry_reads_a_stream_in_the_same_chunks(ff, outcome):
+    site, seen = Site(lambda _: httpx.Response(200, stream=Parts())), []
+
+    @ff.handler(retries=1)
+    def copy(task: SyncTask):
+        with site.client(task).stream("GET", "/") as response:
+            seen.append(list(response.iter_bytes()))
+        if len(seen) == 1:
+            raise ConnectionError
+
+    await outcome(copy)
+    assert (seen, len(site.requests)) == ([PARTS] * 2, 1)
+
+
+def encoding_client(library, task, encoding):
+    def respond(_):
+        return library.Response(200, headers={"content-encoding": encoding}, content=gzip.compress(b"text"))
+
+    return make_client(library, task, None, None, {"transport": library.MockTransport(respond)})
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+async def test_a_raw_read_of_a_decoded_stream_is_refused(ff, outcome, rerun, library):
+    @ff.handler
+    async def fetch_async(task: Task):
+        async with encoding_client(library, task, "gzip").stream("GET", "http://site.test") as response:
+            with pytest.raises(InvalidInput, match="Accept-Encoding: identity"):
+                response.aiter_raw()
+            lines = [line async for line in response.aiter_lines()]
+        await rerun(task)
+        return lines
+
+    @ff.handler
+    def fetch_sync(task: SyncTask):
+        with encoding_client(library, task, "GZIP").stream("GET", "http://site.test") as response:
+            with pytest.raises(InvalidInput, match="Accept-Encoding: identity"):
+                response.iter_raw()
+            return list(response.iter_lines())
+
+    assert (await outcome(fetch_async))[0] == await (await ff.submit(fetch_sync)).result() == ["text"]
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+@pytest.mark.parametrize("encoding", ["compress", "identity"])
+async def test_a_stream_that_is_not_decoded_keeps_its_encoding(ff, outcome, rerun, library, encoding):
+    seen = []
+
+    @ff.handler
+    async def download(task: Task):
+        async with encoding_client(library, task, encoding).stream("GET", "http://site.test") as response:
+            body = b"".join([part async for part in response.aiter_raw()])
+        seen.append((response.headers.get("content-encoding"), gzip.decompress(body)))
+        await rerun(task)
+
+    await outcome(download)
+    assert seen == [(encoding, b"text")] * 2
