@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import timedelta
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from flowfabric.contracts import (
     RegisterWorkerArgs,
 )
 from flowfabric.contracts.budgets import DeclareBudgetArgs, ResetBudgetArgs
-from flowfabric.contracts.schedules import CatchUp, ChangeScheduleArgs, ScheduleTiming
+from flowfabric.contracts.schedules import CatchUp, ChangeScheduleArgs, ScheduleTiming, TriggerScheduleArgs
 from flowfabric.core.records import Budget, Schedule, budget_identity, schedule_identity
 from flowfabric.core.work import Work, WorkingSet
 from flowfabric.engine.commits import build_commit
@@ -249,6 +250,56 @@ async def test_a_heartbeat_does_not_bring_a_deleted_schedule_back(bed):
     await bed.execute(DeleteScheduleArgs(**NAMED))
     async with bed.nothing_changed():
         await heartbeat()
+
+
+def declaring(bed, *, by_handler, is_renewal):
+    declarer = Declarer(worker_instance_id="a" if by_handler or is_renewal else "", is_renewal=is_renewal)
+    creation = scheduling(bed)
+    return DeclareScheduleArgs(
+        **NAMED,
+        timing=creation.timing,
+        submission=creation.submission,
+        by_handler=by_handler,
+        declarer=declarer,
+    )
+
+
+@pytest.mark.parametrize("by_handler", [True, False])
+async def test_a_heartbeat_restores_a_schedule_that_the_store_has_lost(bed, by_handler):
+    renewal = declaring(bed, by_handler=by_handler, is_renewal=True)
+    await start(bed, "a")
+    assert (await bed.execute(renewal)).changed
+    await bed.unchanging(renewal)
+    await bed.advance(PERIOD_MS)
+    assert len((await bed.execute(DescribeScheduleArgs(**NAMED))).runs) == 1
+    await bed.execute(DeleteScheduleArgs(**NAMED))
+    await bed.unchanging(renewal)
+
+
+@pytest.mark.parametrize(
+    ("by_handler", "story"),
+    [
+        *product([True, False], ["declare delete", "declare delete create delete", "declare run delete end"]),
+        (False, "create declare delete"),
+    ],
+)
+async def test_a_deleted_schedule_returns_only_with_a_new_declaration(bed, by_handler, story):
+    commands = {
+        "declare": declaring(bed, by_handler=by_handler, is_renewal=False),
+        "create": scheduling(bed),
+        "delete": DeleteScheduleArgs(**NAMED),
+    }
+    for step in story.split():
+        if step == "run":
+            run = await bed.execute(TriggerScheduleArgs(**NAMED))
+        elif step == "end":
+            await bed.complete(await bed.claim(run.execution_id))
+        else:
+            await bed.execute(commands[step])
+    await bed.unchanging(declaring(bed, by_handler=by_handler, is_renewal=True))
+    assert isinstance(await bed.refused(DescribeScheduleArgs(**NAMED)), errors.ScheduleNotFound)
+    assert not (await bed.get(Schedule, schedule_identity(**NAMED))).queue.running
+    assert (await bed.execute(commands["declare"])).changed
 
 
 # Records of formats 1 and 2

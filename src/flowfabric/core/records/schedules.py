@@ -81,12 +81,17 @@ class Schedule(Record):
 
     None in a record from store format 1 or 2, until the schedule is next declared or changed.
     """
+    was_declared: bool = False
+    """Whether code has ever declared a schedule of this name, so that a worker may be renewing it.
+
+    Such a record outlives a deletion. Without it, a renewal could not tell a deletion from a lost commit.
+    """
 
     @property
     def is_deleted(self) -> bool:
         """Whether the record only lists the open runs of a deleted schedule, for a successor's ``overlap``.
 
-        The record is removed when the last of these runs ends.
+        The record is removed when the last of these runs ends, unless ``was_declared`` is set.
         """
         return self.ended and not self.version
 

@@ -165,11 +165,13 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
     if schedule is None:
         return UNCHANGED
     queue, backfill = (RunQueue((), still_running(work, one)) for one in (schedule.queue, schedule.backfill))
-    if queue.running or backfill.running:
+    if queue.running or backfill.running or schedule.was_declared:
         deleted = Schedule(
             namespace=args.namespace, name=args.name, ended=True, queue=queue, backfill=backfill
         )
-        deleted.waiting_replays = schedule.waiting_replays
+        deleted.was_declared = schedule.was_declared
+        if queue.running or backfill.running:
+            deleted.waiting_replays = schedule.waiting_replays
         work.add(deleted)
     else:
         work.remove(schedule)

@@ -98,9 +98,14 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
         quota policy.
     """
     existing, version = find_schedule(work, args), args.version if args.by_handler else 0
-    if (result := _result_if_ignored(work, args, existing)) is not None:
-        return result
+    result = _result_if_ignored(work, args, existing)
     schedule = existing or new_schedule(work, args)
+    # Workers also renew a declaration that is overruled or changes nothing.
+    if args.timing is not None and not args.existing_only and not schedule.was_declared:
+        schedule = work.edit(schedule)
+        schedule.was_declared = True
+    if result is not None:
+        return result
     before = _settings_of(schedule)
     if args.timing is None or args.submission is None:
         template, values, digest = None, before.declared, overrides.ABSENT
@@ -163,10 +168,13 @@ def _result_if_ignored(
         is_same = _is_repeated(work, existing, _values(args.timing), args, args.submission)
         return ScheduleUpdated(changed=False, is_accepted=is_same, overrides=existing.overrides)
     if existing is None:
+        if args.timing is not None:
+            # A renewal does not undo a deletion, but it restores a schedule that a failover has lost.
+            return UNCHANGED if args.declarer.is_renewal and new_schedule(work, args).was_declared else None
         # Store nothing if the worker is only renewing its declaration. Also store nothing for a version 1
         # handler without a schedule, which is the common case: there is no earlier version whose schedule
         # would have to be ended.
-        is_needless = args.declarer.is_renewal or (args.timing is None and args.version == 1)
+        is_needless = args.declarer.is_renewal or args.version == 1
         return UNCHANGED if is_needless else None
     if not args.by_handler:
         return OVERRULED if existing.version and not existing.ended else None

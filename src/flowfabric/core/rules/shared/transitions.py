@@ -32,6 +32,7 @@ from flowfabric.core.records import (
     Lease,
     Message,
     PendingRelease,
+    RunQueue,
     Schedule,
     Waitpoint,
     in_order,
@@ -150,7 +151,7 @@ def queue_status_message(work: Work, execution: Execution, cause: str) -> None:
 def _wake_schedule(work: Work, execution: Execution) -> None:
     """Make the execution's schedule tick now if a queued run is waiting for this execution to end.
 
-    A deleted schedule's record is removed with the end of its last open run.
+    A deleted schedule's record is removed with the end of its last open run, or emptied if it was declared.
     """
     name = execution.schedule
     schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
@@ -162,7 +163,11 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
     if schedule is not None and schedule.is_deleted:
         others = {*schedule.queue.running, *schedule.backfill.running} - {execution.execution_id}
         if all(other is None or is_terminal(other) for other in work.read_all(Execution, sorted(others))):
-            work.remove(schedule)
+            if not schedule.was_declared:
+                work.remove(schedule)
+            elif schedule.queue.running or schedule.backfill.running:
+                schedule = work.edit(schedule)
+                schedule.queue, schedule.backfill, schedule.waiting_replays = RunQueue(), RunQueue(), ()
     elif schedule is not None and any(
         queue.times and execution.execution_id in queue.running
         for queue in (schedule.queue, schedule.backfill)
