@@ -15,10 +15,12 @@ from flowfabric.client import exports
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, entry_for
 from flowfabric.server.live.response import ABORT
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing import Bed
 from flowfabric.testing.stores import RecordingStore
 from tests.server.live import Follower
 from tests.server.roles import client_of
@@ -76,6 +78,20 @@ async def test_a_run_that_is_deleted_meanwhile_is_left_out(client, engine):
     await engine.execute(CancelExecutionArgs(execution_id=deleted, reason="erasure"))
     await engine.execute(DeleteExecutionArgs(execution_id=deleted))
     assert json.loads(b"".join([chunk.data async for chunk in chunks]))["execution_id"] == kept
+
+
+@pytest.mark.parametrize("criteria", [ExecutionFilter(open=True), ExecutionFilter(state=PublicState.ACTIVE)])
+async def test_a_run_whose_lease_is_renewed_meanwhile_is_exported_once(monkeypatch, criteria):
+    monkeypatch.setattr(exports, "PAGE_ROWS", 2)
+    async with Bed(MemoryStore()) as bed:
+        claims, lines = [await bed.start() for _ in range(5)], []
+        async for chunk in exports.export_runs(bed.execute, criteria, JSONL):
+            lines += chunk.data.splitlines()
+            assert len(lines) <= len(claims)
+            await bed.advance(1_000)
+            for claim in claims:
+                await bed.renew(claim)
+    assert {json.loads(line)["execution_id"] for line in lines} == {claim.execution_id for claim in claims}
 
 
 @pytest.mark.parametrize("start", ["=", "+", "-", "@", "\t", "\r"])

@@ -1,6 +1,7 @@
 """Exporting runs as JSON Lines or as CSV for programs or spreadsheets, for the server and the command line.
 
 An export holds one page of ids and one batch of runs at a time, so its memory does not grow with its length.
+It keeps only the ids of the runs that it has found running.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from flowfabric.client import spreadsheets
 from flowfabric.client.documents import RunAnswer, run_document
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ServerTimeArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
+from flowfabric.contracts.states import PublicState
 from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
@@ -70,8 +72,15 @@ async def export_runs(
     page = await execute(search)
     yield Chunk(file_format.header, 0)
     batch_runs = 1
+    # Running runs can be sorted by the end of their lease, so each renewal moves one past the cursor again.
+    seen_running = set[str]()
     while True:
-        ids = [summary.execution_id for summary in page.executions]
+        ids = []
+        for summary in page.executions:
+            if summary.execution_id not in seen_running:
+                ids.append(summary.execution_id)
+            if summary.public_state is PublicState.ACTIVE:
+                seen_running.add(summary.execution_id)
         while ids:
             batch, ids = ids[:batch_runs], ids[batch_runs:]
             chunk = await _read_chunk(execute, batch, file_format)
