@@ -13,7 +13,7 @@ from flowfabric import errors
 from flowfabric.cli import main
 from flowfabric.client import exports
 from flowfabric.contracts.deletions import DeleteExecutionArgs
-from flowfabric.contracts.executions import CancelExecutionArgs
+from flowfabric.contracts.executions import CancelExecutionArgs, SetExecutionTagsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
@@ -77,6 +77,23 @@ async def test_a_run_that_is_deleted_meanwhile_is_left_out(client, engine):
     await anext(chunks)
     await engine.execute(CancelExecutionArgs(execution_id=deleted, reason="erasure"))
     await engine.execute(DeleteExecutionArgs(execution_id=deleted))
+    assert json.loads(b"".join([chunk.data async for chunk in chunks]))["execution_id"] == kept
+
+
+@pytest.mark.parametrize(
+    "criteria",
+    [
+        ExecutionFilter(open=True),
+        ExecutionFilter(state=PublicState.WAITING),
+        ExecutionFilter(tags={"shop.stage": "new"}, since="1h"),
+    ],
+)
+async def test_a_run_that_stops_matching_meanwhile_is_left_out(client, engine, criteria):
+    changed, kept = await submit(client, 2, tags={"shop.stage": "new"})
+    chunks = exports.export_runs(engine.execute, criteria, JSONL)
+    await anext(chunks)
+    await engine.execute(SetExecutionTagsArgs(execution_id=changed, tags={"shop.stage": "void"}))
+    await engine.execute(CancelExecutionArgs(execution_id=changed, reason="void"))
     assert json.loads(b"".join([chunk.data async for chunk in chunks]))["execution_id"] == kept
 
 

@@ -63,14 +63,17 @@ class Chunk(NamedTuple):
 async def export_runs(
     execute: Execute, criteria: ExecutionFilter, file_format: ExportFormat
 ) -> AsyncGenerator[Chunk, None]:
-    """Yield the runs that match a filter, in the order of the list. Runs removed meanwhile are left out.
+    """Yield the runs that match a filter, in the order of the list.
 
+    Runs that are removed, or stop matching, before they are read are left out.
     The first chunk is the format's header. It is yielded after the first search has accepted the filter.
     """
     criteria = criteria.at((await execute(ServerTimeArgs())).now_ms)
     search = ListExecutionSummariesArgs(filter=criteria, limit=PAGE_ROWS)
     page = await execute(search)
     yield Chunk(file_format.header, 0)
+    # A run can be found by a key that it lacks, because an overlap policy binds several keys to one run.
+    criteria = msgspec.structs.replace(criteria, idempotency_key=None)
     batch_runs = 1
     # Running runs can be sorted by the end of their lease, so each renewal moves one past the cursor again.
     seen_running = set[str]()
@@ -83,7 +86,7 @@ async def export_runs(
                 seen_running.add(summary.execution_id)
         while ids:
             batch, ids = ids[:batch_runs], ids[batch_runs:]
-            chunk = await _read_chunk(execute, batch, file_format)
+            chunk = await _read_chunk(execute, batch, criteria, file_format)
             batch_runs = max(1, min(BATCH_RUNS_MAX, BATCH_BYTES * len(batch) // max(1, len(chunk.data))))
             yield chunk
         if page.next_cursor is None:
@@ -91,9 +94,11 @@ async def export_runs(
         page = await execute(msgspec.structs.replace(search, cursor=page.next_cursor))
 
 
-async def _read_chunk(execute: Execute, ids: Sequence[str], file_format: ExportFormat) -> Chunk:
+async def _read_chunk(
+    execute: Execute, ids: Sequence[str], criteria: ExecutionFilter, file_format: ExportFormat
+) -> Chunk:
     # Concurrent reads share their store loads, and their request to a server.
-    reads = (execute(ReadRunArgs(execution_id=execution_id, with_input=True)) for execution_id in ids)
+    reads = (execute(ReadRunArgs(execution_id=one, with_input=True, filter=criteria)) for one in ids)
     lines = []
     for view in await asyncio.gather(*reads, return_exceptions=True):
         if isinstance(view, RunView):

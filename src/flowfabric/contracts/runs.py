@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from flowfabric.contracts.base import Command, Value
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
 from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import PublicState
@@ -58,6 +59,8 @@ class ReadRunArgs(Command[RunView]):
 
     execution_id: ExecutionId
     with_input: bool = False
+    filter: ExecutionFilter | None = None
+    """If set, an execution that does not match is reported as not found."""
 
 
 class FindRunArgs(Command[str]):

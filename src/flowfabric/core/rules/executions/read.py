@@ -17,7 +17,7 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
-from flowfabric.core.filters import FAILURES, failure_step_of, successor_of
+from flowfabric.core.filters import FAILURES, failure_step_of, matches, successor_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
@@ -35,6 +35,7 @@ from flowfabric.core.state import (
     with_reason_code,
 )
 from flowfabric.core.vocabulary import LeaseState
+from flowfabric.errors import ExecutionNotFound
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Key
@@ -175,6 +176,9 @@ def _run_keys(args: ReadRunArgs) -> tuple[Key, ...]:
 def read_run(work: Work, args: ReadRunArgs) -> RunView:
     """Return an execution's state and progress and, once it has ended, its result or failure."""
     execution = work.execution(args.execution_id)
+    shown = with_lane_blocker(work, execution)
+    if args.filter is not None and not matches(shown, args.filter.at(work.now)):
+        raise ExecutionNotFound(execution_id=args.execution_id)
     result = result_of(work, execution) if is_terminal(execution) else None
     has_failed, attempt, traceback = execution.outcome in FAILURES, execution.attempt, ""
     payload = work.read(Payload, args.execution_id) if has_failed or args.with_input else None
@@ -183,7 +187,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
     return RunView(
         execution_id=execution.execution_id,
         execution_kind=execution.execution_kind,
-        public_state=public_state(with_lane_blocker(work, execution)),
+        public_state=public_state(shown),
         current_attempt_index=current_attempt_index(execution),
         total_attempt_count=execution.attempt_count,
         generation=execution.replay_count,
