@@ -43,6 +43,7 @@ from flowfabric.core.commands import (
     ForgetLedgersArgs,
     Settled,
 )
+from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Event, Family
 from flowfabric.core.records import (
     ADMIN,
@@ -70,7 +71,7 @@ from flowfabric.core.rules.budgets.manage import (
     usage_subject,
 )
 from flowfabric.core.rules.shared.fencing import check_lease, spends_for_rollback
-from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.shares import count_in_share, read_total
 
 if TYPE_CHECKING:

@@ -6,10 +6,7 @@ counting when its window ends, even if it has not been deleted yet.
 
 from __future__ import annotations
 
-import hashlib
-from typing import TYPE_CHECKING, Any
-
-import msgspec
+from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
@@ -20,13 +17,6 @@ from flowfabric.core.registry import no_subject, rule
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
-
-_encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
-
-
-def content_digest(content: Any) -> bytes:
-    """Return a SHA-256 digest, used to distinguish requests that have the same idempotency key."""
-    return hashlib.sha256(_encode_sorted(content)).digest()
 
 
 def recall(work: Work, scope: str, dedup_key: str, digest: bytes | None = None) -> bytes | None:

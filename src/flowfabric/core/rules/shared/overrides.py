@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.overrides import Override
+from flowfabric.core.digests import content_digest
 from flowfabric.core.records import Settings, WorkerRegistration, worker_identity
-from flowfabric.core.rules.shared.idempotency import content_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

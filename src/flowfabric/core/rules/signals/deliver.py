@@ -40,6 +40,7 @@ from flowfabric.contracts.signals import (
     SignalEffect,
 )
 from flowfabric.contracts.states import WaitpointState
+from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import first_wait_id
 from flowfabric.core.payload_marks import without_marks
@@ -63,7 +64,7 @@ from flowfabric.core.rules.branches import wake
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.shared.fencing import check_lease, not_active
-from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.mailbox import MAILBOX, mailbox_identity, open_mailbox, waitpoint_for
 from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action

@@ -33,6 +33,7 @@ from flowfabric.contracts.suspensions import (
     validate_suspend,
 )
 from flowfabric.core.conditions import required_signal_names
+from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import parse_journal_pointer
 from flowfabric.core.records import (
@@ -57,7 +58,7 @@ from flowfabric.core.rules.shared.fencing import (
     store_release_result,
     stored_release_result,
 )
-from flowfabric.core.rules.shared.idempotency import content_digest, recall, remember
+from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.mailbox import find_mailbox, take_from_mailbox, waitpoint_for
 from flowfabric.core.rules.shared.mailbox_pages import signals_in
 from flowfabric.core.rules.shared.transitions import publish, suspend_attempt
