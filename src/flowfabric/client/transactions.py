@@ -68,6 +68,10 @@ class TransactionCore:
         self._engine = engine
         self._inline = InlineEngine(store, submissions.namespace, codecs)
 
+    def before_each_call(self, prepare: Callable[[], Awaitable[None]]) -> None:
+        """Await ``prepare`` before each call uses the connection, while no other call is using it."""
+        self._inline.before_act = prepare
+
     async def submit(
         self,
         handler: Handler[..., Any] | str,

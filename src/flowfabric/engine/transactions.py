@@ -32,7 +32,7 @@ from flowfabric.engine.sizes import batch_size
 from flowfabric.stores.base import Conflict
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.declarations import HandlerDeclaration
@@ -50,17 +50,23 @@ class InlineEngine:
     """An engine that executes commands inside the user's database transaction, in one namespace.
 
     It supports creating executions, and any command that a single rule can decide.
+
+    Attributes:
+        before_act: a function that prepares the transaction for each ``act()`` block, or refuses the block.
     """
 
     def __init__(self, store: Borrowed, namespace: str, codecs: Codecs | None = None) -> None:
         self.store = store
         self._codecs = codecs
         self.namespace = namespace
+        self.before_act: Callable[[], Awaitable[None]] | None = None
 
     @asynccontextmanager
     async def act(self) -> AsyncIterator[None]:
         """Open a savepoint, so that the commands in the block are atomic. See ``Borrowed.begin``."""
         async with _exclusive_use(self.store):
+            if self.before_act is not None:
+                await self.before_act()
             await self.store.begin()
             try:
                 yield

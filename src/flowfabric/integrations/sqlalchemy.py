@@ -25,10 +25,10 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.orm.session import SessionTransactionState
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
-from flowfabric.errors import InvalidInput
+from flowfabric.errors import InvalidInput, TransactionRequired, UnusableConnection
 from flowfabric.task.calls.database_steps import (
     TABLE,
     DatabaseStep,
@@ -79,22 +79,53 @@ def within(ff: FlowFabric | sync.FlowFabric, session: Any) -> Any:
     """Return ``ff.within`` for a session's current transaction. Await the result for an ``AsyncSession``.
 
     For a scoped session, the session of the current scope is used. The session is flushed first, so new
-    rows have their ids and hold their locks before anything is submitted. Do not use the result after the
-    transaction has ended, because its connection returns to the pool.
+    rows have their ids and hold their locks before anything is submitted. Each call on the result belongs to
+    the savepoint that is open at that time, and raises ``TransactionRequired`` once the transaction has ended.
 
     Raises:
-        UnusableConnection: the session's driver cannot be used with the store.
+        TypeError: ``session`` is not a session.
+        UnusableConnection: the session has no ``bind``, or its driver cannot be used with the store.
     """
+    if not hasattr(session, "flush"):
+        raise TypeError(
+            f"within takes a Session or an AsyncSession, but got a value of type {type(session).__name__}. "
+            "For a connection, pass Session(connection) or AsyncSession(connection)."
+        )
 
     def join(sync_session: Session) -> Any:
         sync_session.flush()
-        connection = sync_session.connection()
+        try:
+            connection = sync_session.connection()
+        except UnboundExecutionError as error:
+            raise UnusableConnection(
+                "The session of within(...) has no default database. Give it the store's database as its "
+                "bind, in addition to any binds."
+            ) from error
         # Run a statement to start the transaction, because SQLAlchemy's asyncpg adapter defers BEGIN until
         # the first statement.
         if connection.dialect.driver == "asyncpg":
             connection.exec_driver_sql("SELECT 1")
         driver_connection: Any = connection.connection.driver_connection
-        return ff.within(driver_connection)
+        joined: Any = ff.within(driver_connection)
+        core, transaction = joined._core, sync_session.get_transaction()  # noqa: SLF001
+
+        def follow_session() -> None:
+            if sync_session.get_transaction() is not transaction or not sync_session.is_active:
+                raise TransactionRequired(
+                    "the session's transaction has ended or failed since within(...) was called. Call "
+                    "within(ff, session) again in each transaction."
+                )
+            # A session sends the SAVEPOINT of `begin_nested` only when it is next asked for the connection.
+            sync_session.connection(bind_arguments={"bind": connection})
+
+        async def prepare() -> None:
+            if core.is_awaited:
+                await greenlet_spawn(follow_session)
+            else:
+                follow_session()
+
+        core.before_each_call(prepare)
+        return joined
 
     if isinstance(session, (scoped_session, async_scoped_session)):
         session = session()
