@@ -443,3 +443,83 @@ async def test_a_rollback_that_the_function_sends_as_sql_fails_the_step(shop):
     with pytest.raises(RunFailed, match="must not commit or roll back"):
         await shop.run(lambda session: [pay(session), session.execute(text("ROLLBACK"))][0])
     assert shop.counts()[0] == 0
+
+
+def note_tenants(shop):
+    """Return the list of the tenants that a listener finds when transactions begin."""
+    seen = []
+    event.listen(
+        shop.sync_sessions, "after_begin", lambda session, *_: seen.append(session.info.get("tenant"))
+    )
+    return seen
+
+
+FIRST_USES = {
+    "flush": pay,
+    "commit": lambda session: session.add(Payment(cents=1)),
+    "connection": lambda session: session.connection() and None,
+}
+
+
+@on(*SQLITE, "psycopg", "asyncpg")
+@pytest.mark.parametrize("use", FIRST_USES)
+async def test_info_that_comes_too_late_for_a_listener_is_refused(shop, use):
+    note_tenants(shop)
+
+    def choose(session):
+        session.info["tenant"] = "acme"
+        FIRST_USES[use](session)
+
+    await shop.refuses(choose, "an after_begin listener had read it")
+
+
+INFO_IN_TIME = {
+    "another key": lambda session: session.info.update(user="ada"),
+    "the same value": lambda session: session.info.update(tenant="ACME".lower()),
+    "after a statement": lambda session: [session.scalar(text("SELECT 1")), session.info.update(tenant="b")],
+    "after the connection": lambda session: [session.connection(), session.info.update(tenant="b")],
+}
+
+
+@on(*SQLITE, "psycopg", "asyncpg")
+@pytest.mark.parametrize("change", INFO_IN_TIME)
+async def test_info_that_would_not_affect_a_listener_may_change(shop, change):
+    seen = note_tenants(shop)
+    shop.sessions.configure(info={"tenant": "acme"})
+
+    def choose(session):
+        INFO_IN_TIME[change](session)
+        pay(session)
+        return type(session.info).__name__
+
+    assert (await shop.run(choose), seen, shop.counts()) == ("dict", ["acme"], (1, 1))
+
+
+@on("pysqlite", "asyncpg")
+async def test_listeners_see_the_info_of_a_function_that_chooses_its_transaction(shop):
+    seen = note_tenants(shop)
+
+    def choose(session):
+        session.info["tenant"] = "acme"
+        session.connection(execution_options=SERIALIZABLE)
+        pay(session)
+
+    await shop.run(choose)
+    assert (seen[-1], shop.counts()) == ("acme", (1, 1))
+
+
+@on(*SQLITE)
+@pytest.mark.parametrize("pragma", ["PRAGMA foreign_keys=ON", " pragma main.foreign_keys (1)"])
+async def test_a_pragma_that_sqlite_would_ignore_is_refused(shop, pragma):
+    await shop.refuses(lambda session: [session.execute(text(pragma)), pay(session)][1], "connect event")
+
+
+@on(*SQLITE)
+async def test_a_pragma_that_changes_nothing_in_a_plain_session_is_allowed(shop):
+    def load(session):
+        session.execute(text("PRAGMA foreign_keys=OFF"))
+        pay(session)
+        session.execute(text("PRAGMA foreign_keys=ON"))
+
+    await shop.run(load)
+    assert shop.counts() == (1, 1)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sqlite3
+from collections import UserDict
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
@@ -54,6 +56,12 @@ S = TypeVar("S", bound="Session")
 A = TypeVar("A", bound=AsyncSession)
 
 _NO_ACTIVE_TRANSACTION: Final = "25P01"
+_ABSENT: Final = object()
+_SQLITE_WRITE: Final = re.compile(r"\s*(insert|update|delete|replace)\b", re.IGNORECASE)
+"""The statements before which sqlite3 begins a transaction."""
+_SET_FOREIGN_KEYS: Final = re.compile(
+    r"\s*pragma\s+(?:\w+\.)?foreign_keys\s*[=(]\s*['\"]?(\w+)", re.IGNORECASE
+)
 
 step_table: Final = Table(
     TABLE,
@@ -80,7 +88,7 @@ def within(ff: FlowFabric | sync.FlowFabric, session: Any) -> Any:
 
     For a scoped session, the session of the current scope is used. The session is flushed first, so new
     rows have their ids and hold their locks before anything is submitted. Each call on the result belongs to
-    the savepoint that is open at that time, and raises ``TransactionRequired`` once the transaction has ended.
+    the savepoint that is open at that time, and raises ``TransactionRequired`` after the transaction.
 
     Raises:
         TypeError: ``session`` is not a session.
@@ -192,12 +200,29 @@ def once(task: Task | SyncTask, sessions: Any, function: Callable[..., Any]) -> 
     return step.wrap(run_sync) if isinstance(sessions, sessionmaker) else step.wrap(run_async)
 
 
+class _WatchedInfo(UserDict[Any, Any]):
+    """A view of ``Session.info`` that notes which keys are read."""
+
+    def __init__(self, info: dict[Any, Any]) -> None:
+        self.data = info
+        self.read: set[Any] = set()
+
+    def __getitem__(self, key: Any) -> Any:
+        self.read.add(key)
+        return self.data[key]
+
+    def __contains__(self, key: object) -> bool:
+        self.read.add(key)
+        return key in self.data
+
+
 class _StepTransaction:
     """The transaction of one try of a database step.
 
     The key is inserted before the function is called, so that a second try waits and then skips the function.
     SQLAlchemy ignores execution options for a transaction that has begun. So if the function passes any
-    in its first use of the session, the transaction is begun again with them.
+    in its first use of the session, the transaction is begun again with them. Other set-up that
+    comes too late is refused.
 
     Attributes:
         result: the encoded result, once this try or another try has committed.
@@ -220,14 +245,18 @@ class _StepTransaction:
         self._is_used = isinstance(self._bind, Connection) and self._bind.in_transaction()
         self._is_ended = self._is_committing = self._is_taken = False
         self._own_options: dict[str, Any] = {}
+        self._info_at_begin: dict[Any, Any] = {}
+        self._has_written = False
 
     def begin(self) -> bool:
         """Insert the step's key, and return True. If another try has committed it, read that try's result."""
+        read_keys = self._begin_and_watch_info()
         schemas = self._connect().get_execution_options().get("schema_translate_map")
         # The statements for the key must not follow the schema or the cursors that the function chooses.
         self._own_options = {"schema_translate_map": schemas, "stream_results": False, "yield_per": None}
         if not self._insert_key():
             return False
+        self._info_at_begin = {key: self._session.info.get(key, _ABSENT) for key in read_keys}
         event.listen(self._session, "after_begin", self._note_begin)
         event.listen(self._session, "before_commit", self._refuse_commit)
         event.listen(self._session, "after_transaction_end", self._note_end)
@@ -250,6 +279,7 @@ class _StepTransaction:
         if self._is_ended or transaction is None:
             raise ends_transaction()
         self._session.flush()
+        self._info_at_begin = {}
         data = self._step.encode(value)
         if not self._store_result(self._step.to_row(data)):
             raise ends_transaction()
@@ -302,6 +332,32 @@ class _StepTransaction:
                         None, None, error, dialect.loaded_dbapi.Error, dialect=dialect
                     ) from error
 
+    def _begin_and_watch_info(self) -> set[Any]:
+        """Begin the transaction, and return the keys of ``Session.info`` that its listeners have read."""
+        session: Any = self._session
+        if not session.dispatch.after_begin:
+            return set()
+        watched = session.info = _WatchedInfo(session.info)
+        try:
+            self._connect()
+        finally:
+            if session.info is watched:
+                session.info = watched.data
+        return watched.read
+
+    def _refuse_late_info(self) -> None:
+        """Raise if the function has set a value for the listeners, which have run without it."""
+        for key, seen in self._info_at_begin.items():
+            if (value := self._session.info.get(key, _ABSENT)) is not seen and value != seen:
+                raise InvalidInput(
+                    f"The function of once(...) set session.info[{key!r}], but an after_begin listener had "
+                    "read it already, because once(...) begins the transaction first. Pass the value as "
+                    "sessionmaker(..., info=...), or run the listener's statements in the function.",
+                    field="once",
+                )
+        # After the first use of the connection, a plain session would not call the listeners either.
+        self._info_at_begin = {}
+
     def _connect(self, options: Any = None) -> Connection:
         if not (self._session.autobegin or self._session.in_transaction()):
             self._session.begin()
@@ -340,8 +396,12 @@ class _StepTransaction:
             self._get_connection, bind_arguments=bind_arguments, execution_options=execution_options
         )
         was_used, self._is_used = self._is_used or session.in_nested_transaction(), True
-        if not execution_options or self._is_ended:
+        if self._is_ended:
             return as_usual()
+        if not execution_options:
+            if (connection := as_usual()) is self._connection:
+                self._refuse_late_info()
+            return connection
         if (arguments.get("bind") or session.get_bind(**arguments)).engine is not self._bind.engine:
             return as_usual()
         if was_used:
@@ -357,6 +417,7 @@ class _StepTransaction:
         # Unlike a rollback, a reset leaves the changes of the objects that the function has added.
         objects, deleted = list(session), list(session.deleted)
         session.reset()
+        self._info_at_begin = {}
         is_inserted = False
         try:
             is_inserted = self._insert_key(execution_options)
@@ -404,8 +465,21 @@ class _StepTransaction:
             self._connection = connection
             self._watch(connection)
 
-    def _note_use(self, *_arguments: Any) -> None:
+    def _note_use(self, connection: Connection, _cursor: Any, statement: str, *_arguments: Any) -> None:
         self._is_used = True
+        self._refuse_late_info()
+        if connection.dialect.name != "sqlite" or self._has_written:
+            return
+        self._has_written = _SQLITE_WRITE.match(statement) is not None
+        if pragma := _SET_FOREIGN_KEYS.match(statement):
+            value = pragma[1].lower()
+            is_wanted = int(value) != 0 if value.isdecimal() else value in ("on", "yes", "true")
+            if is_wanted != bool(connection.exec_driver_sql("PRAGMA foreign_keys").scalar()):
+                raise InvalidInput(
+                    "SQLite ignores PRAGMA foreign_keys in a transaction, and once(...) has begun one. Send "
+                    "it from a listener for the engine's connect event.",
+                    field="once",
+                )
 
     def _note_rollback(self, _connection: Connection) -> None:
         self._is_ended = True
