@@ -302,3 +302,14 @@ def test_the_result_of_an_app_that_encrypts_is_encrypted_in_the_table(ff):
     for paid, crash in enumerate(crash_at_each_step(encrypting, checkout), 1):
         assert (crash.result, counts()) == (date(2027, 1, 1), (paid, paid)), crash.place
     assert b"2027-01" not in execute("SELECT string_agg(result, '') FROM flowfabric_step")
+
+
+@pytest.mark.parametrize("setting", ["search_path TO pg_catalog", "ROLE pg_monitor"])
+def test_the_functions_path_and_role_do_not_affect_the_key(ff, setting):
+    @ff.handler
+    def checkout(task: SyncTask):
+        return task.step("pay", closing(once(task, lambda: [pay(), execute(f"SET LOCAL {setting}")][0])))[0]
+
+    with simulate(ff):
+        assert ff.submit(checkout).result() == 1
+    assert counts() == (1, 1)

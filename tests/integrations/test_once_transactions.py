@@ -523,3 +523,31 @@ async def test_a_pragma_that_changes_nothing_in_a_plain_session_is_allowed(shop)
 
     await shop.run(load)
     assert shop.counts() == (1, 1)
+
+
+@on(*POSTGRES)
+@pytest.mark.parametrize("setting", ["search_path", "role"])
+async def test_the_functions_path_and_role_last_until_the_commit_and_do_not_affect_the_key(shop, setting):
+    value, at_commit = {"search_path": "pg_catalog", "role": "pg_monitor"}[setting], []
+
+    def switch(session) -> int:
+        pay(session)
+        session.execute(text(f"SET LOCAL {setting} TO {value}"))
+        show = text(f"SHOW {setting}")
+        event.listen(session, "before_commit", lambda _: at_commit.append(session.scalar(show)))
+        return 7
+
+    assert (await shop.run(switch), at_commit, shop.counts()) == (7, [value], (1, 1))
+
+
+@on(*POSTGRES)
+async def test_a_path_with_a_second_step_table_is_refused(shop):
+    tenant = f"{shop.schema}_t"
+    with shop.engine.begin() as connection:
+        connection.execute(text(f"CREATE SCHEMA {tenant} CREATE TABLE flowfabric_step (step_key text)"))
+
+    def switch(session):
+        pay(session)
+        session.execute(text(f"SET search_path TO {tenant}"))
+
+    await shop.refuses(switch, "has another table flowfabric_step")

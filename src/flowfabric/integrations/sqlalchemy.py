@@ -20,7 +20,10 @@ from sqlalchemy import (
     Table,
     event,
     false,
+    func,
+    literal_column,
     select,
+    true,
 )
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import DBAPIError, IntegrityError, UnboundExecutionError
@@ -32,9 +35,12 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput, TransactionRequired, UnusableConnection
 from flowfabric.task.calls.database_steps import (
+    READ_SETTINGS,
+    SETTINGS,
     TABLE,
     DatabaseStep,
     ends_transaction,
+    have_settings_changed,
     needs_transactions,
     sqlstate_of,
 )
@@ -43,6 +49,7 @@ from flowfabric.util.blocks import transparent_context
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator
 
+    from sqlalchemy import ColumnClause
     from sqlalchemy.orm import Session, SessionTransaction
 
     from flowfabric import FlowFabric, SyncTask, Task, sync
@@ -57,6 +64,7 @@ A = TypeVar("A", bound=AsyncSession)
 
 _NO_ACTIVE_TRANSACTION: Final = "25P01"
 _ABSENT: Final = object()
+_CURRENT_SETTINGS: Final[list[ColumnClause[Any]]] = list(map(literal_column, READ_SETTINGS))
 _SQLITE_WRITE: Final = re.compile(r"\s*(insert|update|delete|replace)\b", re.IGNORECASE)
 """The statements before which sqlite3 begins a transaction."""
 _SET_FOREIGN_KEYS: Final = re.compile(
@@ -247,6 +255,7 @@ class _StepTransaction:
         self._own_options: dict[str, Any] = {}
         self._info_at_begin: dict[Any, Any] = {}
         self._has_written = False
+        self._settings: tuple[Any, ...] = ()
 
     def begin(self) -> bool:
         """Insert the step's key, and return True. If another try has committed it, read that try's result."""
@@ -311,7 +320,19 @@ class _StepTransaction:
             .on_conflict_do_update(index_elements=[columns.step_key], set_={"result": data})
             .returning(columns.result.is_not(None))
         )
-        return bool(connection.scalar(upsert, execution_options=self._own_options))
+        current = tuple(
+            connection.execute(select(*_CURRENT_SETTINGS), execution_options=self._own_options).one()
+        )
+        if has_changed := have_settings_changed(self._settings, current):
+            self._set_locally(self._settings)
+        is_stored = bool(connection.scalar(upsert, execution_options=self._own_options))
+        if has_changed:
+            self._set_locally(current)
+        return is_stored
+
+    def _set_locally(self, settings: tuple[Any, ...]) -> None:
+        calls = [func.set_config(*setting, true()) for setting in zip(SETTINGS, settings[:-1], strict=True)]
+        self._connection.execute(select(*calls), execution_options=self._own_options)
 
     def _commit_other_binds(self, session: Session) -> None:
         """Commit the session's other connections first, so that a committed key implies all writes.
@@ -376,7 +397,13 @@ class _StepTransaction:
             raise needs_transactions(field="sessions", rule="an engine with transactions, not AUTOCOMMIT")
         insert = step_table.insert().values(step_key=self._key, created_at=datetime.now(UTC))
         try:
-            connection.execute(insert, execution_options=self._own_options)
+            if connection.dialect.name == "postgresql":
+                returning = insert.returning(*_CURRENT_SETTINGS)
+                self._settings = tuple(
+                    connection.execute(returning, execution_options=self._own_options).one()
+                )
+            else:
+                connection.execute(insert, execution_options=self._own_options)
         except IntegrityError:
             self._session.rollback()
             stored = select(step_table.c.result).where(step_table.c.step_key == self._key)

@@ -9,7 +9,15 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connections, transaction
 from django.utils import timezone
 
 from flowfabric.errors import InvalidInput
-from flowfabric.task.calls.database_steps import TABLE, DatabaseStep, ends_transaction, needs_transactions
+from flowfabric.task.calls.database_steps import (
+    READ_SETTINGS,
+    SETTINGS,
+    TABLE,
+    DatabaseStep,
+    ends_transaction,
+    have_settings_changed,
+    needs_transactions,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,6 +32,8 @@ _INSERT = f"INSERT INTO {TABLE} (step_key, created_at) VALUES (%s, %s)"  # noqa:
 _SELECT = f"SELECT result FROM {TABLE} WHERE step_key = %s"  # noqa: S608
 _UPDATE = f"UPDATE {TABLE} SET result = %s WHERE step_key = %s"  # noqa: S608
 _UPSERT = f"{_INSERT} ON CONFLICT (step_key) DO UPDATE SET result = %s RETURNING result IS NOT NULL"
+_CURRENT_SETTINGS = ", ".join(READ_SETTINGS)
+_SET_LOCALLY = "SELECT " + ", ".join(f"set_config('{name}', %s, true)" for name in SETTINGS)
 
 
 def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAULT_DB_ALIAS) -> Callable[P, R]:
@@ -74,12 +84,11 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
                 with transaction.atomic(using=using):
                     transaction.on_commit(note_commit, using=using)  # runs before the function's callbacks
                     now = connection.ops.adapt_datetimefield_value(timezone.now())
-                    with connection.cursor() as cursor:
-                        cursor.execute(_INSERT, [key, now])
+                    settings = _insert_key(connection, key, now)
                     is_inserted = True
                     data = step.encode(function(*args, **kwargs))
                     if connection.needs_rollback or not _store_result(
-                        connection, key, now, step.to_row(data)
+                        connection, key, now, step.to_row(data), settings
                     ):
                         raise ends_transaction()  # noqa: TRY301 - it must leave the atomic block
                     step.require_awaited()
@@ -99,12 +108,29 @@ def once(task: Task | SyncTask, function: Callable[P, R], *, using: str = DEFAUL
     return step.wrap(run)
 
 
-def _store_result(connection: Any, key: str, now: Any, data: bytes) -> bool:
+def _insert_key(connection: Any, key: str, now: Any) -> list[Any]:
+    """Insert the step's key, and return the row of ``READ_SETTINGS`` on PostgreSQL."""
+    with connection.cursor() as cursor:
+        if connection.vendor != "postgresql":
+            cursor.execute(_INSERT, [key, now])
+            return []
+        cursor.execute(f"{_INSERT} RETURNING {_CURRENT_SETTINGS}", [key, now])
+        return list(cursor.fetchone())
+
+
+def _store_result(connection: Any, key: str, now: Any, data: bytes, settings: list[Any]) -> bool:
     """Return False if the key's row is gone, which means that the function has rolled back."""
     with connection.cursor() as cursor:
         if connection.vendor != "postgresql":
             cursor.execute(_UPDATE, [data, key])
             return bool(cursor.rowcount == 1)
+        cursor.execute(f"SELECT {_CURRENT_SETTINGS}")
+        current = list(cursor.fetchone())
+        if has_changed := have_settings_changed(settings, current):
+            cursor.execute(_SET_LOCALLY, settings[:-1])
         # An UPDATE reads the table, which makes unrelated SERIALIZABLE steps conflict. An upsert does not.
         cursor.execute(_UPSERT, [key, now, data])
-        return bool(cursor.fetchone()[0])
+        is_stored = bool(cursor.fetchone()[0])
+        if has_changed:
+            cursor.execute(_SET_LOCALLY, current[:-1])
+        return is_stored

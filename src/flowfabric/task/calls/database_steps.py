@@ -23,11 +23,19 @@ from flowfabric.task.leases.lease import Stop
 from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable, Generator, Sequence
 
 F = TypeVar("F", bound="Callable[..., Any]")
 
 TABLE: Final = "flowfabric_step"
+SETTINGS: Final = ("search_path", "role")
+"""The PostgreSQL settings that decide which table ``TABLE`` names, and whether it may be written.
+
+A function may change them, so the result is stored with the values that the key was inserted with. The
+function's values are then restored, because deferred triggers and listeners run at the commit.
+"""
+READ_SETTINGS: Final = (*(f"current_setting('{name}')" for name in SETTINGS), f"to_regclass('{TABLE}')::oid")
+"""The SQL expressions for the values of ``SETTINGS``, and for the table that they select."""
 _ACTIVE_TRANSACTION: Final = "25001"
 _ATTEMPT_IS_OVER: Final = (Stop.ATTEMPT_TIMEOUT, Stop.EXECUTION_DEADLINE, Stop.CANCELLED)
 
@@ -159,6 +167,22 @@ class DatabaseStep:
 def sqlstate_of(error: Exception) -> str | None:
     """Return the SQLSTATE of the PostgreSQL error that SQLAlchemy or Django has wrapped, if there is one."""
     return getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None)
+
+
+def have_settings_changed(before: Sequence[Any], after: Sequence[Any]) -> bool:
+    """Compare two rows of ``READ_SETTINGS``.
+
+    Raises:
+        InvalidInput: the new settings select a second step table. They may outlive the transaction, and a
+            later try on that connection would then miss the key.
+    """
+    if None not in (before[-1], after[-1]) and before[-1] != after[-1]:
+        raise InvalidInput(
+            f"The function of once(...) chose the search_path {after[0]!r}, which has another table {TABLE}. "
+            "Keep that table in one schema only, or set the path before the transaction begins.",
+            field="once",
+        )
+    return tuple(before[:-1]) != tuple(after[:-1])
 
 
 def needs_transactions(**details: str) -> InvalidInput:
