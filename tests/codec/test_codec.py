@@ -342,3 +342,10 @@ def test_bytes_above_the_limit_are_refused_with_both_numbers() -> None:
 def test_without_an_encoding_bytes_are_decoded_as_the_expected_type() -> None:
     assert decode_value(b"1", None, bytes) == b"1"
     assert decode_value(b"1", None, int) == 1
+
+
+@pytest.mark.parametrize("values", [(0.07, 0.19), (Decimal(1), Decimal(2)), ((1, 2), (3, 4)), (1, "high")])
+def test_the_refusal_of_an_enum_names_the_values_that_it_may_have(values: tuple[Any, Any]) -> None:
+    rate = enum.Enum("rate", dict(zip(("LOW", "HIGH"), values, strict=True)))
+    with pytest.raises(Unencodable, match="values must be of one type, str or int"):
+        require_type(rate, "the input")

@@ -285,8 +285,11 @@ class Shape:
             return ""
         ancestors = (*ancestors, self.identity)
         if self.form is Form.SCALAR:
-            is_readable = not _is_custom(self.bare) or is_scalar(self.origin)
-            return "" if is_readable else f"{name_of(self.origin)} cannot be read from JSON"
+            if not _is_custom(self.bare) or is_scalar(self.origin):
+                return ""
+            is_enum = inspect.isclass(self.origin) and issubclass(self.origin, Enum)
+            reason = ", because an enum's values must be of one type, str or int" if is_enum else ""
+            return f"{name_of(self.origin)} cannot be read from JSON{reason}"
         if self.form is Form.UNION:
             obstacles = [member.obstacle(ancestors) for member in self.arguments]
             return obstacles[0] if all(obstacles) else self._ambiguity()
