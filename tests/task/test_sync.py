@@ -67,3 +67,17 @@ def test_claimed_is_still_the_base_class_of_both_tasks():
     assert issubclass(Claimed, TaskBase)
     assert issubclass(Task, Claimed)
     assert issubclass(SyncTask, Claimed)
+
+
+async def test_a_steps_stop_iteration_is_the_cause_of_a_runtime_error_in_every_run(ff, sim) -> None:
+    causes = []
+
+    def plain(task: SyncTask) -> None:
+        try:
+            task.step("first", lambda: next(iter(())))
+        except RuntimeError as error:
+            causes.append(type(error.__cause__))
+        task.sleep(3_600)
+
+    await (await ff.submit(ff.handler(plain))).result()
+    assert causes == [StopIteration, StopIteration]
