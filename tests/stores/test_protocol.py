@@ -304,3 +304,13 @@ async def test_the_clock_can_be_shifted(store: Any) -> None:
     assert await store.now() >= before + 3_600_000
     await store.set_clock_offset(0)
     assert await store.now() < before + 3_600_000
+
+
+async def test_a_snapshot_has_the_rows_of_several_indexes_under_a_prefix(store: Any) -> None:
+    rows = [(index, scope, -1, "m") for index in ("one", "two") for scope in ("t\x1fa", "t\x1fb\x1f")]
+    others = [("one", "tz", 1, "m"), ("three", "t\x1fa", 1, "m")]
+    await store.commit(commit(rows_added=rows + others))
+    indexes = ["one", "two", "empty", "eligible", "active"]
+    assert sorted(await store.read_snapshot(indexes, "t\x1f", limit=9)) == rows
+    assert sorted(await store.read_snapshot(["one"], "", limit=9)) == [*rows[:2], others[0]]
+    assert len(await store.read_snapshot(indexes, "t\x1f", limit=3)) == 3

@@ -229,6 +229,9 @@ class Store(RecordStore, Protocol):
       several processes share.
     - ``async load_data(kind, identities, containing) -> list[bytes]`` returns the encoded records of one kind
       that exist and contain some bytes, in any order. The identities are distinct. It speeds up scans.
+    - ``async read_snapshot(indexes, prefix, *, limit) -> list[IndexRow]`` returns up to ``limit`` rows of
+      several indexes whose scopes start with a prefix, in any order. Each shard's rows come from one
+      snapshot. Without it, a list or count of unfinished executions reads the finished ones too.
     - ``async list_owned_many(identities, *, limit) -> list[list[Key]]`` is ``list_owned`` in bulk.
       Recommended for a store on a server.
     - ``async rewrite_events(execution_ids, change)`` replaces each event of these executions by

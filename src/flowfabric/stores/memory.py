@@ -161,6 +161,17 @@ class MemoryStore:
         page = rows[start : start + limit]
         return page if upto is None else [row for row in page if row[0] <= upto]
 
+    async def read_snapshot(self, indexes: Iterable[str], prefix: str, *, limit: int) -> list[IndexRow]:
+        """Return rows of several indexes from one snapshot; see ``Store``."""
+        wanted = set(indexes)
+        rows = (
+            (index, scope, *row)
+            for (index, scope), in_scope in self._indexes.items()
+            if index in wanted and scope.startswith(prefix)
+            for row in in_scope
+        )
+        return list(islice(rows, limit))
+
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
         count = len(self._indexes.get((index, scope), ()))
         return count if limit is None else min(count, limit)

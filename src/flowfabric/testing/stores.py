@@ -28,6 +28,8 @@ class StoreAround:
             self.pop_notice = inner.pop_notice
         if hasattr(inner, "confirm"):
             self.confirm = inner.confirm
+        if hasattr(inner, "read_snapshot"):
+            self.read_snapshot = inner.read_snapshot
         if hasattr(inner, "rewrite_events"):
             self.rewrite_events = inner.rewrite_events
 

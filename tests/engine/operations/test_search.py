@@ -111,7 +111,7 @@ async def test_open_work_comes_newest_first_regardless_of_priority(bed):
 async def test_a_queue_that_is_too_long_to_sort_is_listed_from_its_end(bed, monkeypatch):
     monkeypatch.setattr(search, "PAGES_SORTED", 0)
     ids = [await bed.create(priority=priority) for priority in (0, 1, 2)]
-    assert await listed(bed, Filter(open=True)) == ids
+    assert await listed(bed, Filter(state=PublicState.WAITING)) == ids
 
 
 @pytest.mark.parametrize(

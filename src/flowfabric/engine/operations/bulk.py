@@ -63,7 +63,8 @@ ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
 """The number of scans that a bulk action makes over unfinished executions.
 
-Such executions move between indexes during a scan, so a second scan finds any that the first one missed.
+The first follows the queues, so it is quick, but can miss an execution that moves. The second is a complete
+search, which misses none.
 """
 
 
@@ -195,6 +196,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         progress.cursor,
         room,
         oldest_until=bulk.started_at if is_oldest_first else None,
+        is_complete=progress.passes > 0,
     )
     if is_oldest_first:
         matches = await in_replay_order(engine, bulk, matches)

@@ -44,7 +44,7 @@ from flowfabric.engine.operations.lists import (
     namespaces_in,
 )
 from flowfabric.engine.operations.registry import operation
-from flowfabric.engine.operations.search import FAILED_STATES, Plan, Search, row_of
+from flowfabric.engine.operations.search import BY_SUBMISSION, FAILED_STATES, SORTED_MAX, Plan, Search, row_of
 from flowfabric.engine.tallies import HOUR_MS, MINUTE_MS
 
 if TYPE_CHECKING:
@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 
 TALLIES_READ_MAX: Final = 5_000
 COUNT_MAX: Final = 10_000
+SNAPSHOT_MAX: Final = 100_000
+"""The maximum number of unfinished executions that are counted from one snapshot of their indexes."""
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
 REASONS_MAX: Final = 100
@@ -84,10 +86,22 @@ async def count_executions(engine: Context, args: CountExecutionsArgs, envelope:
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     plan = await search.plan(criteria, args.cursor)
-    if _is_covered(criteria, plan):
+    is_covered = _is_covered(criteria, plan)
+    is_complete = criteria.state is None or (args.cursor or "").startswith(BY_SUBMISSION)
+    if plan.is_queue and not args.cursor:
+        if not is_covered:
+            is_complete = is_complete or await search.count_rows(plan, SORTED_MAX + 1) <= SORTED_MAX
+        elif (snapshot := await search.snapshot(criteria, SNAPSHOT_MAX)) is not None:
+            return ExecutionCount(count=len(snapshot), next_cursor=None)
+    # Separate reads of the queues can miss an execution that moves, so a complete count does not use them.
+    if is_covered and not (plan.is_queue and is_complete):
         rows = await search.reader(plan)(row_of(args.cursor), COUNT_MAX)
         cursor = plan.order + format_cursor(rows[-1]) if len(rows) == COUNT_MAX else None
         return ExecutionCount(count=len({member for _, member in rows}), next_cursor=cursor)
+    if is_complete and (criteria.open or plan.is_queue):
+        # Each call sorts all unfinished executions, so count them in as few calls as possible.
+        scan = await search.scan(criteria, args.cursor, SORTED_MAX, is_complete=True)
+        return ExecutionCount(count=len(await scan.outlines()), next_cursor=scan.next_cursor)
     page = await search.page(criteria, args.cursor, LOADED_MAX)
     return ExecutionCount(count=len(page.executions), next_cursor=page.next_cursor)
 
@@ -163,7 +177,11 @@ async def _oldest_waiting_since(search: Search, lane: str) -> int | None:
 async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Envelope) -> VersionCounts:
     """Count the started, unfinished executions by kind and version."""
     search = await Search.begin(engine, envelope.namespace)
-    scans = [await search.scan(ExecutionFilter(state=state), None, LOADED_MAX) for state in INDEXES_OF_STATE]
+    scans = [await search.scan(ExecutionFilter(open=True), None, LOADED_MAX * len(INDEXES_OF_STATE))]
+    is_exact = scans[0].next_cursor is None
+    if not is_exact:
+        # Sample each state, so that a long queue of unstarted executions does not hide the others.
+        scans = [await search.scan(ExecutionFilter(state=one), None, LOADED_MAX) for one in INDEXES_OF_STATE]
     fields = f"execution_kind {FIELDS_OF_CONDITION['version']}"
     unfinished = [execution for scan in scans for execution in await scan.outlines(fields)]
     counts = Counter(
@@ -174,7 +192,7 @@ async def count_versions(engine: Context, args: CountVersionsArgs, envelope: Env
         for (namespace, kind, version), count in sorted(counts.items())
         if version
     )
-    return VersionCounts(versions=versions, exact=all(scan.next_cursor is None for scan in scans))
+    return VersionCounts(versions=versions, exact=is_exact)
 
 
 @operation(ListFailureReasonsArgs)

@@ -2,6 +2,10 @@
 
 One call examines a bounded number of executions and returns a cursor. The cursor records the chosen index,
 so that all pages of a search have the same order.
+
+The row of an unfinished execution moves within and between the indexes of the states, so separate reads of
+them can all miss it. They are therefore read from one snapshot. A *complete* search also has its pages in
+submission order, which never changes, and so finds every execution that matches from its start to its end.
 """
 
 from __future__ import annotations
@@ -66,6 +70,11 @@ PAGES_SORTED: Final = 10
 """The maximum number of pages of unfinished executions that a search sorts in memory.
 
 Sorting is needed because no index lists only the unfinished executions in submission order.
+"""
+SORTED_MAX: Final = 10_000
+"""The maximum number of unfinished executions that a complete search sorts in memory.
+
+If there are more, it reads an index that is in submission order, and skips the finished executions.
 """
 ROWS_PER_BATCH: Final = 256
 """The number of executions that a scan loads together. Small batches stay in the processor's cache."""
@@ -181,13 +190,20 @@ class Search:
         *,
         newest_first: bool = False,
         oldest_until: int | None = None,
+        is_complete: bool | None = None,
     ) -> SearchPage:
         """Return the matching executions after a cursor. The filter's times must be in milliseconds.
 
         With ``oldest_until``, an index that is sorted by time is read from its oldest row up to that time.
+        By default the search is complete unless the filter names a state, whose queue has its own order.
         """
         plan, read, keep = await self._prepare(
-            criteria, cursor, limit, newest_first=newest_first, oldest_until=oldest_until
+            criteria,
+            cursor,
+            limit,
+            newest_first=newest_first,
+            oldest_until=oldest_until,
+            is_complete=criteria.state is None if is_complete is None else is_complete,
         )
         is_sparse = False
 
@@ -209,9 +225,13 @@ class Search:
             looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
         )
 
-    async def scan(self, criteria: ExecutionFilter, cursor: str | None, rows_max: int) -> Scan:
+    async def scan(
+        self, criteria: ExecutionFilter, cursor: str | None, rows_max: int, *, is_complete: bool = False
+    ) -> Scan:
         """Read up to ``rows_max`` index rows after a cursor. The filter's times must be in milliseconds."""
-        plan, read, keep = await self._prepare(criteria, cursor, rows_max, newest_first=False)
+        plan, read, keep = await self._prepare(
+            criteria, cursor, rows_max, newest_first=False, is_complete=is_complete
+        )
         rows = await read(row_of(cursor), rows_max + 1)
         next_cursor = plan.order + format_cursor(rows[rows_max - 1]) if len(rows) > rows_max else None
         return Scan(rows[:rows_max], keep, next_cursor)
@@ -224,9 +244,12 @@ class Search:
         *,
         newest_first: bool,
         oldest_until: int | None = None,
+        is_complete: bool = False,
     ) -> tuple[Plan, Read, Keep]:
         """Return a filter's plan, a function that reads its rows, and one that loads their matches."""
-        plan = await self.plan(criteria, cursor)
+        is_by_submission = (cursor or "").startswith(BY_SUBMISSION)
+        # Each plan for unfinished executions can continue in submission order, so choose the smallest again.
+        plan = await self.plan(criteria, None if is_by_submission and _is_open(criteria) else cursor)
         read = self.reader(plan, newest_first=newest_first)
         if oldest_until is not None and not plan.is_queue:
             read = self._oldest_first(plan, oldest_until)
@@ -237,13 +260,24 @@ class Search:
             criteria = replace(criteria, idempotency_key=None)
         elif criteria.flow_id is not None:
             read = self._flow_members(criteria.flow_id)
-        elif plan.is_queue and newest_first and (not cursor or cursor.startswith(BY_SUBMISSION)):
-            sorted_max = PAGES_SORTED * max(limit, 50)
-            if await self.count_rows(plan, sorted_max + 1) <= sorted_max:
-                read = await self._sorted_by_submission(await read(None, 2 * sorted_max))
+        elif plan.is_queue and (not cursor or is_by_submission):
+            needs_order = is_complete or is_by_submission
+            rows_max = SORTED_MAX if needs_order else min(SORTED_MAX, PAGES_SORTED * max(limit, 50))
+            is_small = await self.count_rows(plan, rows_max + 1) <= rows_max
+            snapshot = await self.snapshot(criteria, 2 * rows_max) if is_small else None
+            if snapshot is not None and (needs_order or newest_first):
+                plan, read = Plan([], order=BY_SUBMISSION), await self._sorted_by_submission(snapshot)
+            elif snapshot is not None:
+                plan, read = Plan([], is_queue=True), _reader_of(snapshot, descending=False)
+            elif is_small and not is_complete and (newest_first or is_by_submission):
+                # The state shares an index with another state, whose rows would make a snapshot too large.
+                read = await self._sorted_by_submission(await read(None, 2 * rows_max))
                 plan = Plan([], order=BY_SUBMISSION)
-            elif cursor:
-                plan = Plan(self.everywhere(indexes.CREATED), order=BY_SUBMISSION)
+            elif needs_order:
+                plan = await self.plan(criteria, BY_SUBMISSION)
+                if plan.is_queue:
+                    since = None if criteria.since is None else int(criteria.since)
+                    plan = Plan(self.everywhere(indexes.CREATED), since=since, order=BY_SUBMISSION)
                 read = self.reader(plan)
         read_from = {index for index, _ in plan.scopes}
         has_second_rows = not read_from.isdisjoint((indexes.CREATED, indexes.ACTIVE))
@@ -264,6 +298,36 @@ class Search:
             ]
 
         return plan, read, keep
+
+    async def snapshot(self, criteria: ExecutionFilter, rows_max: int) -> list[Row] | None:
+        """Return one row for each unfinished execution in the filter's state and lane, from one snapshot.
+
+        Return None if their indexes have more than ``rows_max`` rows, or if the store has no snapshots.
+        """
+        store, lane, closed = self.engine.store, criteria.lane, lists.closed_lanes(self._lanes)
+        if not hasattr(store, "read_snapshot"):
+            return None
+        states = [state for state in INDEXES_OF_STATE if criteria.state in (None, state)]
+        sources = [(index, state) for state in states for index in _indexes_of(state, closed)]
+        names = sorted({index for index, _ in sources})
+        prefix = "" if self.namespace is None else index_scope(self.namespace, lane or "")
+        rows: list[indexes.IndexRow] = (
+            await store.read_snapshot(names, prefix, limit=rows_max + 1) if names else []
+        )
+        if len(rows) > rows_max:
+            return None
+        scopes = {
+            (index, scope)
+            for index, scope in {row[:2] for row in rows}
+            if lane in (None, scope.split(SEPARATOR)[1])
+            and any(name == index and lists.may_hold(index, scope, state, closed) for name, state in sources)
+        }
+        sorts: dict[str, int] = {}
+        for index, scope, sort, member in rows:
+            # An execution with an expired lease has two rows; see `_is_second_row`.
+            if (index, scope) in scopes and (index == indexes.ACTIVE or member not in sorts):
+                sorts[member] = sort
+        return [(sort, member) for member, sort in sorts.items()]
 
     async def load(self, ids: list[str]) -> list[Execution]:
         """Load the whole executions of some outlines, in order, as a list shows them."""
@@ -357,7 +421,7 @@ class Search:
 
     async def _plan_by_state(self, criteria: ExecutionFilter) -> Plan:
         state, lane = criteria.state, criteria.lane
-        if criteria.open or criteria.retrying or state in INDEXES_OF_STATE:
+        if _is_open(criteria):
             states = [candidate for candidate in INDEXES_OF_STATE if state in (None, candidate)]
             scopes = await self._scopes_of(lane, *states)
             # An execution with an expired lease is active, but also has a row in the eligible index.
@@ -395,19 +459,10 @@ class Search:
         return Plan(scopes, since=since)
 
     async def _scopes_of(self, lane: str | None, *states: PublicState) -> list[Scope]:
-        """Return the index scopes that hold the executions in the given states.
-
-        If a lane is closed to workers, all its executions that could eventually be claimed count as
-        ``waiting``.
-        """
+        """Return the index scopes that hold the executions in the given states."""
         closed, scopes = lists.closed_lanes(self._lanes), set[Scope]()
         for state in states:
-            state_indexes = INDEXES_OF_STATE.get(state, (indexes.TERMINAL,))
-            for index in (
-                (*state_indexes, indexes.DELAYED)
-                if closed and state is PublicState.WAITING
-                else state_indexes
-            ):
+            for index in _indexes_of(state, closed):
                 if index not in self._scopes:
                     self._scopes[index] = await lists.index_scopes_in(self.engine, index, self.namespace)
                 scopes.update(
@@ -462,14 +517,7 @@ class Search:
 
     async def _sorted_by_submission(self, rows: list[Row]) -> Read:
         loaded = (await load_outlines(self.engine, members(rows), self.namespace, "created_at")).values()
-        ordered = sorted(
-            ((execution.created_at, execution.execution_id) for execution in loaded), reverse=True
-        )
-
-        async def read(after: Row | None, limit: int) -> list[Row]:
-            return [row for row in ordered if after is None or row < after][:limit]
-
-        return read
+        return _reader_of([(one.created_at, one.execution_id) for one in loaded], descending=True)
 
     async def _with_bound_execution(self, read: Read, idempotency_key: str, *, descending: bool) -> Read:
         """Return a function that also reads the execution to which an idempotency key is bound now.
@@ -508,6 +556,31 @@ def row_of(cursor: str | None) -> Row | None:
     if cursor == BY_SUBMISSION:
         raise InvalidInput(field="cursor", value=repr(cursor), rule="a cursor that a list has returned")
     return parse_cursor(cursor and cursor.removeprefix(BY_SUBMISSION))
+
+
+def _is_open(criteria: ExecutionFilter) -> bool:
+    """Return whether only unfinished executions can match."""
+    return criteria.open or criteria.retrying or criteria.state in INDEXES_OF_STATE
+
+
+def _indexes_of(state: PublicState, closed: frozenset[Group]) -> tuple[str, ...]:
+    """Return the indexes that hold the executions in a state.
+
+    If a lane is closed to workers, all its executions that could eventually be claimed count as ``waiting``.
+    """
+    names = INDEXES_OF_STATE.get(state, (indexes.TERMINAL,))
+    return (*names, indexes.DELAYED) if closed and state is PublicState.WAITING else names
+
+
+def _reader_of(rows: list[Row], *, descending: bool) -> Read:
+    """Return a function that reads these rows in order."""
+    ordered = sorted(rows, reverse=descending)
+
+    async def read(after: Row | None, limit: int) -> list[Row]:
+        left = [row for row in ordered if after is None or (row < after if descending else row > after)]
+        return left[:limit]
+
+    return read
 
 
 def _is_second_row(row: Row, execution: Execution, read_from: set[str], since: int | None) -> bool:

@@ -167,6 +167,19 @@ class Statements:
         order_by = f"sort {order}, member {order} LIMIT {values.bind(limit)}"
         return f"SELECT sort, member FROM {source} WHERE {where} ORDER BY {order_by}", values
 
+    def read_snapshot(self, indexes: Sequence[str], prefix: str, limit: int) -> tuple[str, Values]:
+        """Build the query for rows of several indexes. One statement reads from one snapshot."""
+        low, high = prefix_bounds(prefix)
+        values = Values([low, limit])
+        end = "" if high is None else f" AND scope < {values.bind(high)}"
+        # The order keeps the planner from scanning the table, which is mostly finished executions.
+        parts = [
+            f"SELECT name, scope, sort, member FROM {index_source(index, self.schema)} "
+            f"WHERE name = {values.bind(index)} AND scope >= $1{end} ORDER BY scope, sort LIMIT $2"
+            for index in indexes
+        ]
+        return _merged(parts, "LIMIT $2"), values
+
     def count_index(self, index: str, scope: str, limit: int | None) -> tuple[str, Values]:
         """Build the query that counts the rows of one index scope by scanning at most ``limit`` rows."""
         source = index_source(index, self.schema)

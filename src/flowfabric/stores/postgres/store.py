@@ -54,6 +54,7 @@ from flowfabric.stores.tables import TABLE_OF, by_table
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key
     from flowfabric.stores.base import Commit, Durability
 
@@ -241,6 +242,11 @@ class PostgresStore(PackedLog):
             index, scope, after=after, upto=upto, limit=limit, descending=descending
         )
         return [(sort, member) for sort, member in await self._fetch(sql, values)]
+
+    async def read_snapshot(self, indexes: Sequence[str], prefix: str, *, limit: int) -> list[IndexRow]:
+        """Return rows of several indexes from one snapshot; see ``Store``."""
+        rows = await self._fetch(*self._statements.read_snapshot(indexes, prefix, limit))
+        return [(index, scope, sort, member) for index, scope, sort, member in rows]
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
         ((count,),) = await self._fetch(*self._statements.count_index(index, scope, limit))

@@ -36,6 +36,7 @@ from flowfabric.stores.tables import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Record
     from flowfabric.core.work import Trim
     from flowfabric.stores.clock import StoreClock
@@ -305,6 +306,20 @@ def read_index(
     rows: list[tuple[int, str]] = connection.rows(
         f"SELECT sort, member FROM {source} WHERE {where} ORDER BY sort {order}, member {order} LIMIT ?",
         (*values, limit),
+    )
+    return rows
+
+
+def read_snapshot(connection: Connection, indexes: Sequence[str], prefix: str, limit: int) -> list[IndexRow]:
+    """Return rows of several indexes. They are read in one statement, and so from one snapshot."""
+    low, high = prefix_bounds(prefix)
+    reads = " UNION ALL ".join(
+        f"SELECT name, scope, sort, member FROM {index_source(index, 'main')} "
+        f"WHERE name = ?{number} AND scope >= ?1 AND scope < ?2"
+        for number, index in enumerate(indexes, 4)
+    )
+    rows: list[IndexRow] = connection.rows(
+        f"{reads} LIMIT ?3", (low, END if high is None else high, limit, *indexes)
     )
     return rows
 

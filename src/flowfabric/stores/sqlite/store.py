@@ -38,8 +38,9 @@ from flowfabric.stores.sqlite.schema import MIGRATIONS
 from flowfabric.stores.tables import writes_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Commit, Durability
@@ -230,6 +231,12 @@ class SqliteStore(PackedLog):
             lambda connection: records.read_index(
                 connection, index, scope, after=after, upto=upto, limit=limit, descending=descending
             )
+        )
+
+    async def read_snapshot(self, indexes: Sequence[str], prefix: str, *, limit: int) -> list[IndexRow]:
+        """Return rows of several indexes from one snapshot; see ``Store``."""
+        return await self._read_in_thread(
+            lambda connection: records.read_snapshot(connection, indexes, prefix, limit)
         )
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:

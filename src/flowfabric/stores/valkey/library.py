@@ -44,6 +44,12 @@ def list_scopes(index: str, bounds: Range, limit: int) -> Command:
     return ("FCALL_RO", library().function("list_scopes"), 1, index, bounds.start, bounds.end, limit)
 
 
+def read_snapshot(indexes: list[str], bounds: Range, limit: int) -> Command:
+    """Build the command that reads the rows within ``bounds`` of several indexes at one instant."""
+    function = library().function("read_snapshot")
+    return ("FCALL_RO", function, len(indexes), *indexes, bounds.start, bounds.end, limit)
+
+
 @cache
 def library() -> Library:
     """Assemble the Lua library of this FlowFabric version."""

@@ -30,8 +30,16 @@ from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.event_relay import EventRelay
-from flowfabric.stores.valkey.keys import Shards, row_of, row_range, scope_range, scopes_range, text_range
-from flowfabric.stores.valkey.library import library, list_scopes
+from flowfabric.stores.valkey.keys import (
+    SCOPE_END,
+    Shards,
+    row_of,
+    row_range,
+    scope_range,
+    scopes_range,
+    text_range,
+)
+from flowfabric.stores.valkey.library import library, list_scopes, read_snapshot
 from flowfabric.stores.valkey.notifications import ChangeListener
 from flowfabric.stores.valkey.preflight import DEFAULT_LEVEL, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
@@ -40,6 +48,7 @@ from flowfabric.stores.valkey.upgrade import LAYOUT
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Commit, Durability
@@ -222,6 +231,21 @@ class ValkeyStore(PackedLog):
         )
         merged = heapq.merge(*pages, reverse=descending)
         return [row_of(stored) for stored in islice(merged, limit)]
+
+    async def read_snapshot(self, indexes: Sequence[str], prefix: str, *, limit: int) -> list[IndexRow]:
+        """Return rows of several indexes from one snapshot of each shard; see ``Store``."""
+        bounds = scopes_range(prefix, None)
+        replies = await self._read_each(
+            self._shards.within(prefix),
+            lambda shard: read_snapshot(list(map(shard.index, indexes)), bounds, limit),
+        )
+        rows = (
+            (index, stored.partition(SCOPE_END)[0].decode(), *row_of(stored))
+            for reply in replies
+            for index, page in zip(indexes, reply, strict=True)
+            for stored in page
+        )
+        return list(islice(rows, limit))
 
     async def count_index(self, index: str, scope: str, *, limit: int | None = None) -> int:
         rows = scope_range(scope)

@@ -24,6 +24,25 @@ end
 
 register('list_scopes', list_scopes, {'no-writes'})
 
+-- Read one range of several indexes, with no commit in between.
+--
+-- KEYS  the indexes
+-- ARGV  1 the start and 2 the end of a row range, in ZRANGE syntax   3 the maximum number of rows in all
+-- Reply the rows of each index.
+local function read_snapshot(keys, arguments)
+  local results, left = {}, tonumber(arguments[3])
+  for i, key in ipairs(keys) do
+    results[i] = {}
+    if left > 0 and server.call('EXISTS', key) == 1 then
+      results[i] = server.call('ZRANGE', key, arguments[1], arguments[2], 'BYLEX', 'LIMIT', 0, left)
+      left = left - #results[i]
+    end
+  end
+  return results
+end
+
+register('read_snapshot', read_snapshot, {'no-writes'})
+
 -- For each of several ranges, return the matching members of several sorted sets.
 --
 -- KEYS  the sorted sets
