@@ -751,12 +751,9 @@ def _lane_rows(lane: Lane) -> set[IndexRow]:
 
 
 def _schedule_rows(schedule: Schedule) -> set[IndexRow]:
-    if schedule.ended:
-        return set()
     identity = schedule.identity
-    rows = {
-        (SCHEDULES, scope, 0, f"{schedule.name} {identity}") for scope in (schedule.namespace, EVERYWHERE)
-    }
+    scopes = () if schedule.ended else (schedule.namespace, EVERYWHERE)
+    rows = {(SCHEDULES, scope, 0, f"{schedule.name} {identity}") for scope in scopes}
     if schedule.due_at is not None:
         rows.add((DUE_SCHEDULE, "", schedule.due_at, identity))
     return rows

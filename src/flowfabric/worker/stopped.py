@@ -41,7 +41,8 @@ async def report_when_stopped(engine: AnyEngine, namespace: str, lease: Lease, p
 
     if lease.threads:
         log.warning(
-            "a thread of %s is still running and keeps its quota slot or lock", lease.claim.execution_id
+            "a thread of %s is still running and keeps its quota slot or lock, or delays its schedule",
+            lease.claim.execution_id,
         )
     report_at = 0.0
     while lease.threads:

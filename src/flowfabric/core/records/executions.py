@@ -20,7 +20,7 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
-from flowfabric.core.records.locks import LockUse, OverlapUse, lock_identity
+from flowfabric.core.records.locks import LockUse, OverlapUse, StoppingHandler, lock_identity
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 
@@ -472,6 +472,8 @@ class Execution(Record, rename=SHORT_NAMES):
 
     That handler may still occupy the quota slot, so later claims cannot reuse the admission.
     """
+    stopping: tuple[StoppingHandler, ...] = ()
+    """The handlers of a scheduled run that have lost their lease, and for which the schedule waits."""
     lacks_headroom: bool = msgspec.field(default=False, name="held_back")
     """Whether the execution reached the front of its queue but its budget or quota had no headroom.
 

@@ -41,6 +41,7 @@ from flowfabric import errors
 from flowfabric.codec.errors import WITHHELD, may_quote_value
 from flowfabric.contracts.executions import ExpireReason
 from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
+from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
 from flowfabric.reruns.calls import next_tick
@@ -155,7 +156,8 @@ class Lease:
         self.has_compensations = claim.has_compensations
         self.steps: dict[Try, float] = {}
         has_quota = claim.policy is not None and claim.policy.quota_policy_id is not None
-        self.threads: set[object] | None = set() if has_quota or claim.lock else None
+        reports_stop = has_quota or claim.lock or SCHEDULE_TAG in claim.tags
+        self.threads: set[object] | None = set() if reports_stop else None
         self.keep(asked_at)
 
     # What the handler may do

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.leases import ReportStopArgs
 from flowfabric.contracts.schedules import (
     CreateScheduleArgs,
     DeleteScheduleArgs,
     DescribeScheduleArgs,
     ListSchedulesArgs,
     Overlap,
+    PauseScheduleArgs,
     ScheduleTiming,
     TriggerScheduleArgs,
 )
@@ -70,6 +73,49 @@ class ScheduleConformance(StoreSuite):
         await bed.execute(DeleteScheduleArgs(**NAMED))
         await bed.complete(await bed.claim(run.execution_id))
         assert await bed.find(Schedule, schedule_identity(**NAMED)) is None
+
+    async def test_the_next_time_waits_until_a_cancelled_handler_has_stopped(self, bed: Bed) -> None:
+        await bed.execute(scheduling(bed, overlap=Overlap.CANCEL))
+        run = await bed.execute(TriggerScheduleArgs(**NAMED))
+        claim = await bed.claim(run.execution_id, lease_ttl_ms=3 * PERIOD_MS)
+        for _ in range(5):
+            await bed.advance(PERIOD_MS)
+            await bed.execute(
+                ReportStopArgs(execution_id=run.execution_id, fence=claim.fence, has_stopped=False)
+            )
+        assert (await bed.execute(DescribeScheduleArgs(**NAMED))).runs == (run,)
+        await bed.execute(ReportStopArgs(execution_id=run.execution_id, fence=claim.fence))
+        await bed.settle()
+        info = await bed.execute(DescribeScheduleArgs(**NAMED))
+        assert (len(info.runs), info.queued, info.skipped) == (2, 0, 4)
+
+    async def test_a_replay_waits_for_a_dead_workers_lease_even_if_the_schedule_pauses(
+        self, bed: Bed
+    ) -> None:
+        await bed.execute(scheduling(bed))
+        first, second = [(await bed.execute(TriggerScheduleArgs(**NAMED))).execution_id for _ in range(2)]
+        await bed.claim(second, lease_ttl_ms=PERIOD_MS)
+        await bed.execute_many(
+            [CancelExecutionArgs(execution_id=one, reason="stop") for one in (first, second)]
+        )
+        await bed.execute(ReplayExecutionArgs(execution_id=first))
+        await bed.execute(PauseScheduleArgs(**NAMED))
+        await bed.advance(PERIOD_MS // 2)
+        assert (await bed.execution(first)).blockers
+        await bed.advance(PERIOD_MS // 2)
+        assert not (await bed.execution(first)).blockers
+
+    async def test_a_deleted_schedule_is_kept_until_a_dead_workers_lease_has_run_out(self, bed: Bed) -> None:
+        for deletes_first in (True, False):
+            await bed.execute(scheduling(bed))
+            run = await bed.execute(TriggerScheduleArgs(**NAMED))
+            await bed.claim(run.execution_id, lease_ttl_ms=PERIOD_MS)
+            cancel = CancelExecutionArgs(execution_id=run.execution_id, reason="stop")
+            delete = DeleteScheduleArgs(**NAMED)
+            await bed.execute_many([delete, cancel] if deletes_first else [cancel, delete])
+            assert await bed.find(Schedule, schedule_identity(**NAMED)) is not None
+            await bed.advance(PERIOD_MS)
+            assert await bed.find(Schedule, schedule_identity(**NAMED)) is None
 
     async def test_a_repeated_trigger_submits_nothing_more(self, bed: Bed) -> None:
         await bed.execute(scheduling(bed))

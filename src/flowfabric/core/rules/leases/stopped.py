@@ -1,4 +1,4 @@
-"""Quota slots and locks of handlers that have lost their lease but have not stopped yet.
+"""Quota slots, locks and schedules of handlers that have lost their lease but have not stopped yet.
 
 When a cancellation, a timeout or an operator ends a lease, the worker finds out only later, and a thread may
 keep running for a long time. ``release_quota_slot`` therefore delays the release of the slot until the lease
@@ -15,8 +15,11 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.leases import ReportStopArgs, ReportStopResult, StopReported
 from flowfabric.core.records import Execution, PendingRelease, key_for
+from flowfabric.core.records.locks import StoppingHandler
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.shared.locks import report_lock_stop
+from flowfabric.core.rules.shared.scheduled_runs import is_running, set_stopping
+from flowfabric.core.rules.shared.transitions import wake_schedule
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Key
@@ -43,6 +46,7 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
     if execution is None or work.envelope.namespace not in (None, execution.namespace):
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
     report_lock_stop(work, execution, args.fence.lease_id, has_stopped=args.has_stopped)
+    _report_to_schedule(work, execution, args)
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:
@@ -66,3 +70,23 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
         release = work.edit(release)
         release.held_for, release.due_at = None, work.now
     return StopReported()
+
+
+def _report_to_schedule(work: Work, execution: Execution, args: ReportStopArgs) -> None:
+    """Let a schedule's next run begin once the handler has stopped, or keep it waiting."""
+    handler = next((one for one in execution.stopping if one.lease_id == args.fence.lease_id), None)
+    lease = execution.lease
+    is_early = lease is not None and lease.lease_id == args.fence.lease_id and args.has_stopped
+    # A handler stops before its lease is released if the worker's timer is ahead of the store's clock.
+    if handler is None and is_early and execution.schedule is not None:
+        stopped = StoppingHandler(ticket="", lease_id=args.fence.lease_id, ttl_ms=0, until=work.now)
+        work.edit(execution).stopping += (stopped,)
+    if handler is None or handler.until <= work.now:
+        return
+    if args.has_stopped:
+        execution = work.edit(execution)
+        set_stopping(work, execution, replace(handler, until=work.now))
+        if not is_running(work, execution):
+            wake_schedule(work, execution)
+    elif 3 * (handler.until - work.now) <= 2 * handler.ttl_ms:
+        set_stopping(work, work.edit(execution), replace(handler, until=work.now + handler.ttl_ms))

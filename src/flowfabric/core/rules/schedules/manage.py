@@ -41,6 +41,7 @@ from flowfabric.core.rules.schedules.ticks import (
     triggered_id,
 )
 from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.shared.scheduled_runs import tick_when_stopped
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -170,6 +171,7 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
             namespace=args.namespace, name=args.name, ended=True, queue=queue, backfill=backfill
         )
         deleted.waiting_replays = schedule.waiting_replays
+        tick_when_stopped(work, deleted)
         work.add(deleted)
     else:
         work.remove(schedule)

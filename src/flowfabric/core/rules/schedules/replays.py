@@ -15,6 +15,7 @@ from flowfabric.contracts.schedules import Overlap
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.records import Blocker, RunQueue, Schedule, schedule_identity
 from flowfabric.core.rules.schedules.ticks import QUEUE_MAX, still_running
+from flowfabric.core.rules.shared.scheduled_runs import tick_when_stopped
 from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
 
@@ -54,6 +55,7 @@ def queue_in_schedule(work: Work, execution: Execution) -> None:
     schedule.backfill = RunQueue(schedule.backfill.times, backfilled if must_wait else (own_id,))
     if must_wait:
         schedule.waiting_replays += (own_id,)
+        tick_when_stopped(work, schedule)
         reason, detail = BlockingReason.WAITING_FOR_QUOTA, f"schedule {schedule.name}"
         add_blocker(execution, Blocker(kind=BlockerKind.SIBLINGS, reason=reason, detail=detail))
         if execution.rollback is None:

@@ -47,7 +47,8 @@ from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.schedules.served import is_served, mark_served
-from flowfabric.core.rules.shared.transitions import unblock_replay
+from flowfabric.core.rules.shared.scheduled_runs import is_running, running_runs, tick_when_stopped
+from flowfabric.core.rules.shared.transitions import start_next_replay, unblock_replay
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_eligible, is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LeaseState
@@ -93,14 +94,19 @@ def tick_schedule(work: Work, args: TickScheduleArgs) -> ScheduleUpdated:
     schedule = work.read(Schedule, args.schedule_identity)
     if schedule is None or schedule.due_at is None or schedule.due_at > work.now:
         return ScheduleUpdated(changed=False)
-    tick(work, work.edit(schedule))
+    schedule = work.edit(schedule)
+    tick(work, schedule)
+    if schedule.is_deleted and not running_runs(work, schedule):
+        work.remove(schedule)
     return ScheduleUpdated(changed=True)
 
 
 def tick(work: Work, schedule: Schedule) -> None:
     """Queue and submit the due runs, and set the next tick's time. ``schedule`` must be an editable copy."""
-    queue_due_times(work, schedule)
     overlaps = schedule.timing.overlap is Overlap.ALLOW
+    if schedule.waiting_replays and not overlaps:
+        start_next_replay(work, schedule)
+    queue_due_times(work, schedule)
     schedule.queue, ready = _submit_queued(work, schedule, schedule.queue, overlaps=overlaps, is_regular=True)
     if overlaps and schedule.waiting_replays:
         for replay in work.read_all(Execution, schedule.waiting_replays[:RUNS_PER_TICK]):
@@ -117,6 +123,7 @@ def tick(work: Work, schedule: Schedule) -> None:
         schedule.due_at = work.now - ready - also_ready
     else:
         schedule.due_at = None if schedule.next_at is None else _with_jitter(schedule, schedule.next_at)
+        tick_when_stopped(work, schedule)
 
 
 def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = False) -> None:
@@ -142,9 +149,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     catches_up_all = timing.catch_up is CatchUp.ALL
     # Another process may tick the schedule while the handler's workers are down. A previous run that is only
     # waiting for a worker then indicates an outage, and does not count as an overlapping run.
-    lacks_worker = catches_up_all and any(
-        _waits_for_worker(work.execution(running_id)) for running_id in running
-    )
+    lacks_worker = catches_up_all and any(map(_waits_for_worker, _open_runs(work, running)))
     if lacks_worker and timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
         waiting, kept = waiting + new, CAUGHT_UP[CatchUp.ALL]
         omit(work, schedule, MISSED, waiting[:-kept], NO_WORKER)
@@ -163,13 +168,17 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     schedule.queue = RunQueue(waiting[:QUEUE_MAX], running)
 
 
+def _open_runs(work: Work, running: Sequence[str]) -> list[Execution]:
+    return [run for run in work.read_all(Execution, running) if run is not None and not is_terminal(run)]
+
+
 def _cancel_previous(work: Work, schedule: Schedule, running: Sequence[str]) -> tuple[int, ...]:
     """Cancel the open runs and skip the queued times. Return the missed times, which stay queued.
 
     A run for a missed time may have begun just now, so it is spared once and gets a full period.
     """
     last_missed = schedule.caught_up_to if schedule.timing.catch_up is CatchUp.ALL else None
-    for execution in map(work.execution, running):
+    for execution in _open_runs(work, running):
         is_missed = False
         if last_missed is not None and (moment := scheduled_time(execution.tags)) is not None:
             is_missed = round(moment.timestamp() * 1_000) <= last_missed
@@ -201,6 +210,7 @@ def stop(work: Work, schedule: Schedule, reason: str) -> None:
     schedule.queue = replace(schedule.queue, times=())
     schedule.backfill = replace(schedule.backfill, times=())
     schedule.next_at = schedule.due_at = None
+    tick_when_stopped(work, schedule)
 
 
 def _waits_for_worker(execution: Execution) -> bool:
@@ -236,7 +246,7 @@ def _submit_queued(
             continue
         # A deleted schedule of the same name may still have an open run for this time.
         earlier = None if overlaps else work.read_new(Execution, _execution_id(schedule, at))
-        if earlier is not None and _is_open_run_of(schedule, earlier):
+        if earlier is not None and _is_running_for(work, schedule, earlier):
             running = (earlier.execution_id,)
             break
         times = times[1:]
@@ -250,9 +260,9 @@ def _submit_queued(
     return RunQueue(times, running), len(times) if overlaps or not running else 0
 
 
-def _is_open_run_of(schedule: Schedule, execution: Execution) -> bool:
+def _is_running_for(work: Work, schedule: Schedule, execution: Execution) -> bool:
     is_own = (execution.namespace, execution.schedule) == (schedule.namespace, schedule.name)
-    return is_own and not is_terminal(execution)
+    return is_own and is_running(work, execution)
 
 
 def triggered_id(work: Work, schedule: Schedule) -> str:
@@ -357,12 +367,12 @@ def omit(work: Work, schedule: Schedule, kind: str, times: Sequence[int], reason
 
 
 def still_running(work: Work, queue: RunQueue) -> tuple[str, ...]:
-    """Return the ids of the queue's submitted executions that have not ended."""
+    """Return the ids of the queue's submitted executions that are open, or whose handler is stopping."""
     executions = work.read_all(Execution, queue.running)
     return tuple(
         execution.execution_id
         for execution in executions
-        if execution is not None and not is_terminal(execution)
+        if execution is not None and is_running(work, execution)
     )
 
 

@@ -94,14 +94,20 @@ def suits_any_empty_lock(execution: Execution, use: LockUse) -> bool:
 
 def note_stopping(work: Work, execution: Execution) -> None:
     """Record that the handler may still be running, if its lease is being released by another party."""
+    if handler := stopping_handler(work, execution):
+        _set_stopping(work, execution, handler)
+
+
+def stopping_handler(work: Work, execution: Execution) -> StoppingHandler | None:
+    """Return the handler that the release of the lease leaves running, if any."""
     lease = execution.lease
     assert lease is not None
     is_alive = lease.state is not LeaseState.EXPIRED and lease.expires_at > work.now
-    if is_alive and work.presented_lease_id != lease.lease_id:
-        handler = StoppingHandler(
-            ticket=execution.ticket, lease_id=lease.lease_id, ttl_ms=lease.ttl_ms, until=lease.expires_at
-        )
-        _set_stopping(work, execution, handler)
+    if not is_alive or work.presented_lease_id == lease.lease_id:
+        return None
+    return StoppingHandler(
+        ticket=execution.ticket, lease_id=lease.lease_id, ttl_ms=lease.ttl_ms, until=lease.expires_at
+    )
 
 
 def _set_stopping(work: Work, execution: Execution, handler: StoppingHandler) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
-from flowfabric.contracts.schedules import Overlap
+from flowfabric.contracts.schedules import SCHEDULE_TAG, Overlap
 from flowfabric.contracts.states import (
     AttemptLifecycle,
     BlockingReason,
@@ -44,9 +44,11 @@ from flowfabric.core.rules.shared.locks import (
     note_stopping,
     release_lock,
     request_again,
+    stopping_handler,
 )
 from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
+from flowfabric.core.rules.shared.scheduled_runs import running_runs, set_stopping, tick_when_stopped
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState
 
@@ -147,22 +149,29 @@ def queue_status_message(work: Work, execution: Execution, cause: str) -> None:
         work.add(Message(execution_id=execution.execution_id, about=CHANGED, cause=cause, due_at=work.now))
 
 
-def _wake_schedule(work: Work, execution: Execution) -> None:
+def wake_schedule(work: Work, execution: Execution) -> None:
     """Make the execution's schedule tick now if a queued run is waiting for this execution to end.
 
-    A deleted schedule's record is removed with the end of its last open run.
+    A deleted schedule's record is removed once none of its runs is running.
     """
     name = execution.schedule
     schedule = None if name is None else work.read(Schedule, schedule_identity(execution.namespace, name))
     if schedule is not None and schedule.waiting_replays:
         schedule = work.edit(schedule)
-        _start_next_replay(work, schedule, execution.execution_id)
+        ended_id = execution.execution_id
+        schedule.waiting_replays = tuple(one for one in schedule.waiting_replays if one != ended_id)
+        start_next_replay(work, schedule)
         if schedule.backfill.times and not schedule.waiting_replays:
             schedule.due_at = work.now
+        tick_when_stopped(work, schedule)
     if schedule is not None and schedule.is_deleted:
-        others = {*schedule.queue.running, *schedule.backfill.running} - {execution.execution_id}
-        if all(other is None or is_terminal(other) for other in work.read_all(Execution, sorted(others))):
+        if not running_runs(work, schedule):
             work.remove(schedule)
+        elif (
+            execution.stopping
+            and execution.execution_id in schedule.queue.running + schedule.backfill.running
+        ):
+            tick_when_stopped(work, work.edit(schedule))
     elif schedule is not None and any(
         queue.times and execution.execution_id in queue.running
         for queue in (schedule.queue, schedule.backfill)
@@ -170,13 +179,9 @@ def _wake_schedule(work: Work, execution: Execution) -> None:
         work.edit(schedule).due_at = work.now
 
 
-def _start_next_replay(work: Work, schedule: Schedule, ended_id: str) -> None:
-    """Unblock the first waiting replay if no other run is open. ``schedule`` must be an editable copy."""
-    schedule.waiting_replays = tuple(one for one in schedule.waiting_replays if one != ended_id)
-    if schedule.timing.overlap is not Overlap.ALLOW and any(
-        other is not None and not is_terminal(other)
-        for other in work.read_all(Execution, schedule.queue.running + schedule.backfill.running)
-    ):
+def start_next_replay(work: Work, schedule: Schedule) -> None:
+    """Unblock the first waiting replay if no other run is running. ``schedule`` must be an editable copy."""
+    if schedule.timing.overlap is not Overlap.ALLOW and running_runs(work, schedule):
         return
     while schedule.waiting_replays:
         replay = work.read(Execution, schedule.waiting_replays[0])
@@ -435,6 +440,10 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         release_quota_slot(work, execution)
     if execution.lock is not None:
         note_stopping(work, execution)
+    if SCHEDULE_TAG in execution.tags and (handler := stopping_handler(work, execution)):
+        has_stopped = any(one.lease_id == handler.lease_id for one in execution.stopping)
+        if not has_stopped:
+            set_stopping(work, execution, handler)
     count_lease_time(work, execution)
     execution.lease = None
     execution.held_back_count, execution.has_unfit_input, execution.cached_by = 0, False, ""
@@ -632,7 +641,7 @@ def end_execution(
     elif execution.first_original_id is not None:
         keep_shared_effects(work, execution)
     if execution.tags:
-        _wake_schedule(work, execution)
+        wake_schedule(work, execution)
 
 
 def _awaited_start(execution: Execution) -> int | None:
