@@ -12,7 +12,13 @@ from flowfabric.contracts.policy import (
     RetryPolicy,
     TimeoutPolicy,
 )
-from flowfabric.core.policies import NEVER_RETRIED, may_retry, merge_policies, retry_delay_ms
+from flowfabric.core.policies import (
+    NEVER_RETRIED,
+    may_retry,
+    merge_policies,
+    retry_delay_ms,
+    with_early_parts,
+)
 
 GROWING = ExponentialBackoff(initial_delay_ms=1_000, max_delay_ms=60_000, multiplier=2.0)
 
@@ -82,3 +88,9 @@ def test_a_side_without_a_policy_leaves_the_others():
     policy = ExecutionPolicy()
     assert merge_policies(None, policy) is merge_policies(policy, None) is policy
     assert merge_policies(None, None) is None
+
+
+def test_a_timeout_policy_replaces_both_limits_of_the_handler():
+    own = ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=9))
+    handler = ExecutionPolicy(timeout_policy=TimeoutPolicy(attempt_timeout_ms=5))
+    assert merge_policies(own, handler) == with_early_parts(own, handler) == own

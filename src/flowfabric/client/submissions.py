@@ -93,7 +93,10 @@ class SubmitOptions(TypedDict, total=False):
     tags: dict[str, str] | None
     """Labels for the execution, such as ``{"team.name": "media"}``."""
     policy: ExecutionPolicy | None
-    """An execution policy. Each part that it sets overrides that part of the handler's policy."""
+    """An execution policy. Each part that it sets overrides that part of the handler's policy.
+
+    A part is replaced whole: a ``timeout_policy`` replaces both the handler's ``timeout`` and ``deadline``.
+    """
     budgets: Sequence[str] | None
     """The names of the execution's budgets, replacing the handler's budgets."""
     limits: Mapping[str, int] | None

@@ -102,7 +102,10 @@ class RetryPolicy(Value):
 
 
 class TimeoutPolicy(Value):
-    """The time limits for a single attempt and for the whole execution."""
+    """The time limits for a single attempt and for the whole execution.
+
+    In a submission, it replaces both the handler's ``timeout`` and its ``deadline``. None means no limit.
+    """
 
     attempt_timeout_ms: PositiveMs | None = None
     execution_deadline_ms: PositiveMs | None = None
