@@ -79,7 +79,10 @@ class FixedBackoff(Value, tag_field="type", tag="fixed"):
 
 
 class ExponentialBackoff(Value, tag_field="type", tag="exponential"):
-    """A backoff strategy that waits longer before each retry, up to a maximum delay."""
+    """A backoff strategy that waits longer before each retry, up to a maximum delay.
+
+    ``max_delay_ms`` limits every delay, including the first and any jitter, and is a minute by default.
+    """
 
     initial_delay_ms: DurationMs = 1_000
     max_delay_ms: DurationMs = 60_000

@@ -33,6 +33,7 @@ from flowfabric.contracts.policy import (
 )
 from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.errors import InvalidInput
+from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.handlers.failures import Failure
@@ -58,7 +59,6 @@ _FAILURE_TYPES = (Failure, Any, object, dict)
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
 
 if TYPE_CHECKING:
     T = TypeVar("T", bound=TaskParameter)
@@ -468,4 +468,6 @@ def handler_policy(
         stream_policy=None if max_frames is None else StreamPolicy(retention_maxlen=max_frames),
         on_failure=failure_hook(on_failure),
     )
-    return None if policy == ExecutionPolicy() else policy_from_builtins(msgspec.to_builtins(policy))
+    checked = None if policy == ExecutionPolicy() else policy_from_builtins(msgspec.to_builtins(policy))
+    warn_if_cut(backoff)
+    return checked

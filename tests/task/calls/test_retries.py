@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pytest
 
-from flowfabric import Fatal, Retry, RunFailed, SyncTask, Task, errors
+from flowfabric import ExponentialBackoff, Fatal, Retry, RunFailed, SyncTask, Task, errors
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.testing import simulate
@@ -236,3 +236,12 @@ async def test_a_wrong_option_is_refused_before_the_step_runs(ff, options):
 def test_a_time_without_a_zone_is_refused():
     with pytest.raises(errors.InvalidInput, match="zone"):
         Retry(after=NOON.replace(tzinfo=None))
+
+
+async def test_a_first_delay_above_the_default_maximum_is_warned_of(ff):
+    cut, provider = ExponentialBackoff(initial_delay_ms=3_600_000), Provider()
+    with pytest.warns(UserWarning, match="pass a larger max_delay_ms"):
+        ff.handler(name="cut", backoff=cut)(lambda: None)
+    ff.handler(name="short", backoff=ExponentialBackoff(max_delay_ms=100))(lambda: None)
+    with pytest.warns(UserWarning, match="pass a larger max_delay_ms"):
+        await provider.serve(ff, asking(ff, provider, backoff=cut))

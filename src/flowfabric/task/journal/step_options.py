@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from flowfabric.contracts.policy import Backoff, ExponentialBackoff, FixedBackoff
+from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.util import arguments
 
 DEFAULT_BACKOFF: Final = ExponentialBackoff()
@@ -50,6 +51,7 @@ def step_options(
         arguments.require(
             msgspec.to_builtins(backoff), Backoff, "backoff", "delays from 0, a multiplier from 1"
         )
+        warn_if_cut(backoff)
     else:
         backoff = FixedBackoff(delay_ms=arguments.milliseconds(backoff, "backoff") or 0)
     timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
