@@ -23,8 +23,9 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.core.policies import retry_delay_ms
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
-from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
+from flowfabric.task.calls.backoff import hint_ms, timed_retry, wait_ms_of
 from flowfabric.task.journal.failures import Failure, is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
@@ -190,10 +191,9 @@ async def _command(
                 **fields, reason=printable(text), release=release, has_begun=has_begun
             )
     retry_after_ms = None
-    if retry := timed_retry(outcome.error):
-        # The report itself will meet the same error, and handle it.
-        with suppress(Interrupt, errors.FlowFabricError):
-            retry_after_ms = wait_ms_of(retry, (await leased.report(ServerTimeArgs())).now_ms)
+    # The report itself will meet the same error, and handle it.
+    with suppress(Interrupt, errors.FlowFabricError):
+        retry_after_ms = await _requested_delay_ms(leased, outcome.error)
     failure, failed_step = outcome.failure, None
     if failure is not None and failure.ran is not None and failure.recorded_at is None:
         name, ordinal = failure.journal_key
@@ -209,3 +209,18 @@ async def _command(
         retry_after_ms=retry_after_ms,
         source=LEASE_HOLDER,
     )
+
+
+async def _requested_delay_ms(leased: LeasedEngine, error: BaseException) -> int | None:
+    """Return the delay that an error requests for the next attempt, or None to leave it to the backoff.
+
+    A ``Retry-After`` header only lengthens the backoff, which may be meant to outlast a step's quick retries.
+    """
+    if retry := timed_retry(error):
+        return wait_ms_of(retry, (await leased.report(ServerTimeArgs())).now_ms)
+    claim = leased.lease.claim
+    policy = None if claim.policy is None else claim.policy.retry_policy
+    if policy is None or hint_ms(error, 0) is None:
+        return None
+    requested_ms = hint_ms(error, (await leased.report(ServerTimeArgs())).now_ms) or 0
+    return requested_ms if requested_ms > retry_delay_ms(policy.backoff, claim.retry_count, 0.0) else None

@@ -245,3 +245,18 @@ async def test_a_first_delay_above_the_default_maximum_is_warned_of(ff):
     ff.handler(name="short", backoff=ExponentialBackoff(max_delay_ms=100))(lambda: None)
     with pytest.warns(UserWarning, match="pass a larger max_delay_ms"):
         await provider.serve(ff, asking(ff, provider, backoff=cut))
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+@pytest.mark.parametrize(
+    ("header", "second"), [("120", 120), ("Mon, 03 Mar 2031 12:05:00 GMT", 300), ("1", 30), ("soon", 30)]
+)
+async def test_a_header_only_lengthens_the_backoff_of_a_handler(ff, in_step, header, second):
+    provider = Provider(too_many(header))
+
+    @ff.handler(retries=1, backoff=30)
+    async def handler(task: Task):
+        return await task.step("ask", provider) if in_step else provider()
+
+    assert await provider.serve(ff, handler) == "answer"
+    assert provider.seconds == [0, second]
