@@ -303,6 +303,10 @@ async def test_a_change_keeps_the_options_that_it_omits(ff, sim):
         (Cron("0 7 * * *"), ("0 7 * * * (Asia/Tokyo)", "queue", "all", 5)),
         (Cron("0 7 * * *", overlap="skip", jitter=0), ("0 7 * * * (Asia/Tokyo)", "skip", "all", 0)),
         (Every(HOUR), ("every 1h", "skip", "all", 0)),
+        (Cron("0 8 * * *"), ("0 8 * * * (Asia/Tokyo)", "skip", "all", 0)),
+        (Every(HOUR), ("every 1h", "skip", "all", 0)),
+        (Cron("0 8 * * *", tz="UTC"), ("0 8 * * * (UTC)", "skip", "all", 0)),
+        (Cron("0 9 * * *"), ("0 9 * * * (UTC)", "skip", "all", 0)),
     ]:
         await schedule.change(change)
         view = await schedule.view()

@@ -30,3 +30,5 @@ def test_changing_a_schedule_keeps_the_parts_that_are_left_out(shell):
     shown = shell.out("schedule", "show", "x")
     assert "0 7 * * * (Europe/Paris)" in shown
     assert "jitter 10s" in shown
+    shell.out("schedule", "change", "x", "--every", "1h")
+    assert "0 8 * * * (Europe/Paris)" in shell.out("schedule", "change", "x", "--cron", "0 8 * * *")

@@ -141,7 +141,8 @@ async def _operate(arguments: Namespace) -> None:
                 current = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
                 when = _when(arguments, arguments.cron, current.timing)
                 await schedule.change(when, reason)
-                _report(arguments, f"runs {when.timing} from now on", when=str(when.timing))
+                changed = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
+                _report(arguments, f"runs {changed.timing} from now on", when=str(changed.timing))
             case "remove-overrides":
                 print_removed(arguments, await schedule.remove_overrides(*arguments.setting, reason=reason))
             case "trigger":
@@ -184,7 +185,7 @@ def _when(
         # Suppress the Python warning about the cron expression, because it would include a line of source
         # code. The warning's text is printed below instead.
         with warnings.catch_warnings(action="ignore"):
-            cron = Cron(expression, tz=arguments.tz or current.tz, **options)
+            cron = Cron(expression, tz=arguments.tz or (current.tz if current.cron else None), **options)
     if warning := cron.timing.warning:
         print_note(f"warning: {warning}")
     return cron

@@ -181,6 +181,9 @@ def change_schedule(work: Work, args: ChangeScheduleArgs) -> ScheduleUpdated:
     schedule = get_schedule(work, args)
     kept = [name for name in args.keep if name != "tz" or args.timing.cron]
     timing = replace(args.timing, **{name: getattr(schedule.timing, name) for name in kept})
+    if "tz" in kept and not schedule.timing.cron and timing.tz == "UTC":
+        # A period has no zone to keep, so a return to a cron expression takes the declared zone.
+        timing = replace(timing, tz=_timing(_settings_of(schedule).declared).tz)
     if _values(schedule.timing) == _values(timing):
         return UNCHANGED
     log_schedule_action(
