@@ -654,3 +654,15 @@ async def test_the_order_of_a_set_is_no_conflict_but_another_item_or_zone_is(cod
         for other in [sweep.bind({0, 16}, paris)] + [sweep.bind(first, berlin)] * (codec is None):
             with pytest.raises(errors.ScheduleConflict):
                 await ff.create_schedule("s", Every(HOUR), other)
+
+
+async def test_a_return_to_a_lower_version_is_told_how_to_restore_its_schedule(caplog):
+    ff = release(Every(HOUR), version=1)
+    async with simulate(ff) as sim:
+        await sim.deploy(release(None, version=2))
+        await sim.advance(HOUR)
+        await sim.deploy(release(Every(HOUR), version=1))
+        assert "to return to version 1, delete the schedule" in caplog.text
+        await ff.schedule("nightly").delete()
+        await sim.deploy(release(Every(HOUR), version=1))
+        assert (await ff.schedule("nightly").view()).next_at is not None

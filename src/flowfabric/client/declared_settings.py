@@ -173,10 +173,18 @@ def _explain(logger: logging.Logger, declaration: Declaration, result: Declared 
     """
     subject = _subject(declaration)
     if not result.is_accepted:
+        remedy = ""
+        if isinstance(declaration, DeclareScheduleArgs) and declaration.by_handler:
+            remedy = (
+                ". A higher version of the handler wins even if it has no schedule or no worker: to return "
+                f"to version {declaration.version}, delete the schedule, even if it is not listed, and "
+                "restart a worker"
+            )
         logger.warning(
             "%s keeps the values of another release, because that release is newer, its workers are still "
-            "running, or this app's token only permits submitting",
+            "running, or this app's token only permits submitting%s",
             subject,
+            remedy,
         )
     elif differing := [str(override) for override in result.overrides if override.value != override.declared]:
         level = logging.WARNING if result.changed else logging.INFO
