@@ -79,7 +79,10 @@ class FixedBackoff(Value, tag_field="type", tag="fixed"):
 
 
 class ExponentialBackoff(Value, tag_field="type", tag="exponential"):
-    """A backoff strategy that waits longer before each retry, up to a maximum delay."""
+    """A backoff strategy that waits longer before each retry, up to a maximum delay.
+
+    ``max_delay_ms`` limits every delay, including the first and any jitter, and is a minute by default.
+    """
 
     initial_delay_ms: DurationMs = 1_000
     max_delay_ms: DurationMs = 60_000
@@ -102,7 +105,10 @@ class RetryPolicy(Value):
 
 
 class TimeoutPolicy(Value):
-    """The time limits for a single attempt and for the whole execution."""
+    """The time limits for a single attempt and for the whole execution.
+
+    In a submission, it replaces both the handler's ``timeout`` and its ``deadline``. None means no limit.
+    """
 
     attempt_timeout_ms: PositiveMs | None = None
     execution_deadline_ms: PositiveMs | None = None

@@ -41,6 +41,7 @@ from flowfabric.core.rules.schedules.ticks import (
     triggered_id,
 )
 from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.shared.scheduled_runs import tick_when_stopped
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -172,6 +173,7 @@ def delete_schedule(work: Work, args: DeleteScheduleArgs) -> ScheduleUpdated:
         deleted.was_declared = schedule.was_declared
         if queue.running or backfill.running:
             deleted.waiting_replays = schedule.waiting_replays
+            tick_when_stopped(work, deleted)
         work.add(deleted)
     else:
         work.remove(schedule)
