@@ -125,7 +125,7 @@ async def test_a_step_takes_one_commit_and_no_read(ff):
         for _ in range(ROUNDS):
             await task.step("step", ff.engine.store.next_round)
 
-    assert await finish(ff, steps) == ["commit journal"]
+    assert await finish(ff, steps) == ["commit journal lease_writes"]
 
 
 @pytest.mark.parametrize("is_resident", [True, False])
@@ -137,7 +137,12 @@ async def test_a_step_and_a_sleep_take_three_commits(ff, is_resident):
 
     await finish(ff, rounds, **(EVERY_RUN if is_resident else {}))
     # On a busy machine a sleep may be over before its commit, which makes another kind of round.
-    commits = ["commit journal", "clock", "commit execution journal", "commit execution"]
+    commits = [
+        "commit journal lease_writes",
+        "clock",
+        "commit execution journal lease_writes",
+        "commit execution",
+    ]
     reads = [] if is_resident else ["index journal", "load execution"]
     assert (commits, reads) in [(calls[:4], sorted(calls[4:])) for calls in ff.engine.store.rounds()]
 
@@ -169,6 +174,6 @@ async def test_a_signal_and_a_step_take_four_commits(ff, has_mailbox):
         "commit dedup execution journal signal suspension waitpoint",
         "load journal",
         "commit execution",
-        "commit journal",
-        "commit execution suspension waitpoint",
+        "commit journal lease_writes",
+        "commit execution lease_writes suspension waitpoint",
     ]

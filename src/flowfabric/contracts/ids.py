@@ -109,12 +109,28 @@ _UUID_NAMESPACE = uuid.UUID("5e8ad1a0-7d0c-5f0e-9a51-0d7a4c3f2b16")
 """The UUID namespace for ids derived from names. Never change it: stored ids depend on it."""
 
 
-class LeaseFence(Value):
+WriteRanges: TypeAlias = tuple[tuple[Amount, Amount], ...]
+"""Numbers of writes under one lease, as sorted, inclusive ranges."""
+
+
+class FenceWrites(Value):
+    """The writes under a lease that a command relies on, and the command's own number among them."""
+
+    acknowledged: WriteRanges = ()
+    """If a failover has lost one of these writes, the command is refused with ``StaleLease``."""
+    number: Amount = 0
+    """The command's number, counted from 1 by the holder, or 0 if no later command relies on this one."""
+    oldest_open: Amount = 0
+    """The lowest number that still waits for an answer, which may be the command's own."""
+
+
+class LeaseFence(Value, omit_defaults=True):
     """The fencing token that proves a writer still owns an attempt: lease id, epoch and attempt id."""
 
     lease_id: LeaseId
     lease_epoch: LeaseEpoch
     attempt_id: AttemptId
+    writes: FenceWrites | None = None
 
 
 class ExecutionIdError(InvalidInput):

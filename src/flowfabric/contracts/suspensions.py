@@ -23,6 +23,7 @@ from flowfabric.contracts.ids import (
     AttemptIndex,
     DurationMs,
     ExecutionId,
+    FenceWrites,
     IdempotencyKey,
     LeaseEpoch,
     LeaseFence,
@@ -342,6 +343,7 @@ class CreatePendingWaitpointArgs(Command[CreatePendingWaitpointResult]):
     journal_ordinal: Ordinal = 0
     expires_while_active: bool = False
     """Whether the expiry also holds during a wait. Otherwise the wait's timeout replaces it."""
+    writes: FenceWrites | None = None
 
 
 class WaitpointWasClosed(Outcome, tag="Closed"):

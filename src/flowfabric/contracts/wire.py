@@ -25,6 +25,7 @@ from flowfabric.contracts.budgets import BudgetStatus
 from flowfabric.contracts.conditions import ByName, Composite, Count
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.executions import ExecutionCompleted
+from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.leases import (
     IssueReclaimGrantOutcome,
@@ -46,6 +47,7 @@ from flowfabric.contracts.policy import (
 from flowfabric.contracts.reads import ExecutionInfo, ExecutionSummary
 from flowfabric.contracts.streams import FrameAppended, StreamFrame, StreamFrames
 from flowfabric.contracts.suspensions import (
+    CreatePendingWaitpointArgs,
     FreshWaitpoint,
     PendingWaitpointInfo,
     ResumePolicy,
@@ -79,6 +81,8 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     TimeoutPolicy: _ALL,
     SuspensionPolicy: _ALL,
     StreamPolicy: _ALL,
+    LeaseFence: ("writes",),
+    CreatePendingWaitpointArgs: ("writes",),
     BudgetStatus: ("reserved", "overrides"),
     ResumePolicy: ("resume_delay_ms",),
     Count: ("matcher",),

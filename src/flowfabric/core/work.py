@@ -18,6 +18,7 @@ from flowfabric.core.records import SHARES_MAX, AnyRecord, Execution, Key, Recor
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Sequence
 
+    from flowfabric.contracts.ids import FenceWrites
     from flowfabric.core.events import Event
 
 
@@ -194,6 +195,7 @@ class Work:
         "events",
         "now",
         "presented_lease_id",
+        "presented_writes",
         "reads",
         "trims",
         "unchecked",
@@ -210,6 +212,8 @@ class Work:
 
         The token proves that the holder of that lease sent the command.
         """
+        self.presented_writes: tuple[str, FenceWrites] | None = None
+        """The execution id and the checked ``writes`` of that token, which ``count_write`` stores."""
         self.reads: set[Key] = set()
         self.writes: dict[Key, Record | None] = {}
         self.events: list[Event] = []
@@ -355,6 +359,7 @@ class Work:
         """
         self.writes.clear()
         self.events.clear()
+        self.presented_writes = None
         self.appends = self.trims = self.unfrozen = ()
 
     @property

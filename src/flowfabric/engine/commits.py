@@ -10,6 +10,7 @@ from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.indexes import index_rows
 from flowfabric.core.records import Execution, Key, LastRequest, Payload, Record
 from flowfabric.core.registry import NOT_IDEMPOTENT
+from flowfabric.core.rules.shared.fencing import count_write
 from flowfabric.stores.base import Change, Commit
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
     returned and the rule does not run.
     """
     if key is None:
-        return rule.decide(work, command)
+        return _decide(rule, command, work)
     request_id, subject = work.envelope.request_id, work.peek(key)
     if subject is not None and subject.last_request is not None:
         for earlier in (subject.last_request, *subject.earlier_requests):
@@ -41,12 +42,19 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
                 and not _is_foreign(subject, work)
             ):
                 return rule.expand(work, command, rule.outcome_decoder.decode(earlier.outcome))
-    outcome = rule.decide(work, command)
+    outcome = _decide(rule, command, work)
     if (subject := work.writes.get(key)) is not None:
         before = subject.last_request
         if before is not None and before.operation in NOT_IDEMPOTENT:
             subject.earlier_requests = _with_request(subject.earlier_requests, before)
         subject.last_request = LastRequest(request_id, _encode_outcome(rule.compact(outcome)), rule.name)
+    return outcome
+
+
+def _decide(rule: Rule, command: Command[Any], work: Work) -> Any:
+    outcome = rule.decide(work, command)
+    if work.presented_writes is not None:
+        count_write(work, *work.presented_writes)
     return outcome
 
 

@@ -15,6 +15,7 @@ from flowfabric.contracts.check import check
 from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
 from flowfabric.core.registry import RULES, no_reads
+from flowfabric.core.rules.shared.fencing import keys_of_writes
 from flowfabric.core.work import Missing, Work
 from flowfabric.engine.commits import apply_rule
 
@@ -45,7 +46,7 @@ class Request:
         held: the conflict with an open transaction that the latest try met, until the request is parked.
         blocked_at: when an open transaction first blocked the request or its batch, on the monotonic clock.
         reads: the keys that the command is certain to read.
-        prefetch: the keys to load first: ``reads``, plus any that an earlier try discovered.
+        prefetch: the keys to load first: ``reads``, those of its fence, and any that a try discovered.
         waiter: the future for the final result; None once it is resolved, or if no caller is waiting.
 
     Raises:
@@ -79,7 +80,7 @@ class Request:
         self.subject = rule.subject(command)
         reads = () if rule.reads is no_reads else rule.reads(command)
         self.reads = reads if self.subject is None else (self.subject, *reads)
-        self.prefetch: Collection[Key] = self.reads
+        self.prefetch: Collection[Key] = self.reads + keys_of_writes(command)
         self.conflicts = 0
         self.held: Held | None = None
         self.blocked_at: float | None = None

@@ -165,7 +165,8 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> l
         for lease in leases
         if lease.logs and (command := lease.logs.command(held_for_s=HELD_AT_RENEWAL_S))
     ]
-    commands: list[Command[Any]] = [*(lease.renewal() for lease in leases), *(pair[1] for pair in appends)]
+    renewals = [lease.writes.checking(lease.renewal()) for lease in leases]
+    commands: list[Command[Any]] = [*renewals, *(pair[1] for pair in appends)]
     answers = await engine.execute_many(commands, namespace=namespace)
     results = answers[: len(leases)]
     for (lease, command), answer in zip(appends, answers[len(leases) :], strict=True):

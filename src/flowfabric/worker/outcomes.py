@@ -28,6 +28,7 @@ from flowfabric.task.calls.backoff import timed_retry, wait_ms_of
 from flowfabric.task.journal.failures import Failure, is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
+from flowfabric.task.leases.writes import WriteCount
 from flowfabric.worker.failures import (
     category_of,
     describe,
@@ -152,8 +153,9 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
             outcome = HeldBack(refused.reason)
             result = await leased.report(await _command(leased, outcome, release))
     except LEASE_LOST as error:
-        lease.note_stop(Stop.LOST)
-        log.warning("the outcome of %s came too late to be stored: %s", execution_id, error)
+        lease.refuse_command(error)
+        if "has_lost_writes" not in error.details:
+            log.warning("the outcome of %s came too late to be stored: %s", execution_id, error)
     except (Exception, HeldBackInterrupt):
         log.exception(
             "the outcome of %s could not be recorded, so the execution will run again", execution_id
@@ -167,6 +169,17 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
             log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
         elif isinstance(outcome, Failed):
             log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
+
+
+async def hand_back(leased: LeasedEngine, release: str) -> None:
+    """Release a lease under which the store has lost writes, so that the attempt is re-run at once."""
+    lease = leased.lease
+    log.warning(
+        "the store has lost writes of %s, probably in a failover, so it is re-run from its stored journal",
+        lease.claim.execution_id,
+    )
+    lease.writes = WriteCount()  # The release relies on none of them.
+    await report(leased, HandedOver(), release)
 
 
 async def _command(

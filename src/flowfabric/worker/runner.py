@@ -31,7 +31,7 @@ from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.keys import settle_keys
 from flowfabric.worker.logs import start_capture, stop_capture
-from flowfabric.worker.outcomes import Failed, HandedOver, HeldBack, Outcome, outcome_of, report
+from flowfabric.worker.outcomes import Failed, HandedOver, HeldBack, Outcome, hand_back, outcome_of, report
 from flowfabric.worker.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
@@ -208,6 +208,8 @@ class Runner:
                 isolation_here().end(lease)
 
         await report(leased, outcome, self._worker.release)
+        if lease.has_lost_writes:
+            await hand_back(leased, self._worker.release)
         if lease.logs:
             await leased.flush_logs()
         if lease.has_compensations and lease.stop_reason is not None:

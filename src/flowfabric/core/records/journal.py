@@ -1,4 +1,4 @@
-"""Records written by handlers: journal entries and notes."""
+"""Records written by handlers: journal entries, notes, and the count of a lease's writes."""
 
 from __future__ import annotations
 
@@ -61,3 +61,20 @@ class Notes(Record):
     @property
     def identity(self) -> str:
         return self.execution_id
+
+
+class LeaseWrites(Record):
+    """The numbers of the writes that were committed under one lease; see ``core.lease_writes``.
+
+    It is not part of the execution, because every step would then conflict with signals and cancellations.
+    """
+
+    KIND = "lease_writes"
+
+    execution_id: str
+    lease_id: str
+    committed: tuple[tuple[int, int], ...]
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.lease_id}"

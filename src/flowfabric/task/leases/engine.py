@@ -6,7 +6,8 @@
   as a retry.
 - So is an execution whose codec cannot decode a reply. Only work that a re-run would repeat waits first.
 - So is a fork that reads from a deleted execution.
-- The handler is stopped when the store refuses a command because another worker owns the execution.
+- The handler is stopped when the store refuses a command because another worker owns the execution, or
+  because a failover has lost an earlier write under the lease.
 """
 
 from __future__ import annotations
@@ -112,8 +113,10 @@ class LeasedEngine:
             FlowFabricError: the engine refused the command for another reason.
         """
         self.lease.require_write(is_finished_work=is_finished_work)
+        writes, outcome = self.lease.writes, None
+        command, write = writes.begin(command)
         try:
-            return await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
+            outcome = await self._outage.outlast(self._sender_of(command), self._should_repeat_fenced)
         except LEASE_LOST as error:
             missing_id = error.details.get("execution_id", self.submitter_id)
             if isinstance(error, errors.ExecutionNotFound) and missing_id != self.submitter_id:
@@ -121,8 +124,12 @@ class LeasedEngine:
                     f"it reads the children or inputs of {missing_id}, which has been deleted. Cancel it "
                     "(without a rollback, if that is held back too), and submit the work again"
                 )
-            self.lease.note_stop(Stop.LOST)
+            self.lease.refuse_command(error)
             raise LeaseLostInterrupt(str(error)) from error
+        finally:
+            if write is not None:
+                writes.end(write, outcome)
+        return outcome
 
     @property
     def has_codecs(self) -> bool:
@@ -201,7 +208,7 @@ class LeasedEngine:
             self._hold_back_if_alone(error, since)
             return True
 
-        return await self._outage.outlast(self._sender_of(command), should_repeat)
+        return await self._outage.outlast(self._sender_of(self.lease.writes.checking(command)), should_repeat)
 
     def keep_log(
         self, record: logging.LogRecord, branch: Branch | None, step: JournalKey | None = None

@@ -9,7 +9,8 @@ The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`
 | ``FINISHING`` | no | yes | the result, the failure or the expiry |
 | ``HANDING_OVER`` | no | only finished work | that any worker may continue |
 | ``HELD_BACK`` | no | no | the reason |
-| ``SUSPENDED``, ``LOST``, ``ENDED`` | no | no | nothing |
+| ``LOST`` | no | no | nothing, or after lost writes that any worker may continue |
+| ``SUSPENDED``, ``ENDED`` | no | no | nothing |
 
 ``require_call`` answers the first question, and ``require_write`` the second. An admitted call may still
 wait: for the gate, for a budget, for the worker's slot, or for the cancellation of a branch that may only
@@ -45,6 +46,7 @@ from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
 from flowfabric.reruns.calls import next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, LeaseLostInterrupt
+from flowfabric.task.leases.writes import WriteCount
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -134,6 +136,8 @@ class Lease:
         threads: the handler's threads that are still running, or None if the execution has no quota or lock.
         is_outlived: whether a thread was still running when the handler ended, and keeps the lock.
         hides_values: whether the app's codecs hide values, which a stored reason must then not quote.
+        writes: the count of the writes under the lease.
+        has_lost_writes: whether the store has refused the lease because a failover has lost one of them.
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
     """
@@ -145,7 +149,7 @@ class Lease:
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
-    alone = is_cached = is_outlived = hides_values = False
+    alone = is_cached = is_outlived = hides_values = has_lost_writes = False
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
@@ -153,6 +157,7 @@ class Lease:
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
         self.claim = claim
         self.has_compensations = claim.has_compensations
+        self.writes = WriteCount()
         self.steps: dict[Try, float] = {}
         has_quota = claim.policy is not None and claim.policy.quota_policy_id is not None
         self.threads: set[object] | None = set() if has_quota or claim.lock else None
@@ -283,10 +288,16 @@ class Lease:
         elif reason is Stop.HAND_OVER and self.phase in _OPEN:
             self.phase = Phase.HANDING_OVER
 
+    def refuse_command(self, refusal: errors.FlowFabricError) -> None:
+        """Record that the store has refused a command because of its lease."""
+        self.has_lost_writes |= "has_lost_writes" in refusal.details
+        self.note_stop(Stop.LOST)
+
     def refuse_renewal(self, refusal: errors.FlowFabricError) -> None:
         """Stop the handler, because the store has refused to renew the lease."""
         if self.phase is Phase.RELEASING:
             return  # The handler's own release may be the cause. If not, the release is refused too.
+        self.has_lost_writes |= "has_lost_writes" in refusal.details
         outcome = refusal.details.get("terminal_outcome")
         is_attempt_over = (
             outcome in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)

@@ -8,6 +8,8 @@ import msgspec
 import pytest
 
 from flowfabric import errors
+from flowfabric.contracts.ids import FenceWrites
+from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.callers import FENCE_PARTS, HOLDER, build, command_types
 from flowfabric.testing.conformance.situations import bring, seed_key
@@ -77,3 +79,28 @@ class FenceConformance(StoreSuite):
         assert await bed.execute(late) is not None
         await bed.claim(targets[1].execution_id)
         assert isinstance(await bed.refused(too_late), STALE)
+
+    async def test_a_fence_that_lists_a_write_which_the_store_lacks_is_refused(self, bed: Bed) -> None:
+        [target] = await bring(bed, "running", 1)
+        assert target.held is not None
+        fence, attempt_index = target.held.fence, target.held.attempt_index
+
+        def step(number: int, oldest_open: int, *acknowledged: tuple[int, int]) -> RecordStepArgs:
+            writes = FenceWrites(acknowledged=acknowledged, number=number, oldest_open=oldest_open)
+            return RecordStepArgs(
+                execution_id=target.execution_id,
+                fence=msgspec.structs.replace(fence, writes=writes),
+                attempt_index=attempt_index,
+                name="step",
+                ordinal=number,
+                value=b"",
+            )
+
+        await bed.execute(step(1, 1))
+        # The second write is lost, and the third, which was sent before its answer, arrives twice.
+        for _ in range(2):
+            await bed.execute(step(3, 2, (1, 1)))
+        refusal = await bed.refused(step(4, 4, (1, 3)))
+        assert isinstance(refusal, errors.StaleLease)
+        assert refusal.details["has_lost_writes"]
+        await bed.execute(step(4, 4, (1, 1), (3, 3)))

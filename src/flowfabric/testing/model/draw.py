@@ -263,7 +263,7 @@ class Draw:
     def owned(self, execution: Execution) -> dict[str, Any]:
         """Return the execution id and the three parts of its latest fence as separate command fields."""
         fence = self.world.fences[execution.execution_id][-1]
-        return {"execution_id": execution.execution_id, **msgspec.structs.asdict(fence)}
+        return {"execution_id": execution.execution_id, **msgspec.to_builtins(fence)}
 
     def payload(self) -> bytes:
         """Return up to 40 random bytes."""

@@ -66,7 +66,10 @@ def record_cost(work: Work, args: RecordCostArgs) -> RecordCostResult:
         remember(work, scope, key, APPLIED, USAGE_DEDUP_MS)
         add_cost(work, costs, args.amounts, args.step)
     else:
+        # The caller cannot tell a repeated cost from a new one, so its write is counted either way.
+        presented = work.presented_writes
         work.discard()
+        work.presented_writes = presented
     return exceeded_limit(execution, costs, {}) or UsageCounted()
 
 

@@ -112,7 +112,7 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         InvalidInput: a total exceeds 2**53-1, or there are too many dimensions or reservations.
     """
     execution = work.execution(args.execution_id, unchecked=True)
-    lease, attempt = check_lease(work, execution, args.fence)
+    lease, attempt = check_lease(work, execution, args.fence, in_partition=False)
     reservation = UsageReservation(
         reservation_id=args.reservation_id,
         amounts=args.amounts,

@@ -132,7 +132,7 @@ def report_usage(work: Work, args: ReportUsageArgs) -> ReportUsageResult:
     """
     execution = work.execution(args.execution_id, unchecked=True)
     if not args.is_late:
-        check_lease(work, execution, args.fence)
+        check_lease(work, execution, args.fence, in_partition=False)
     budget, deltas = budget_of(work, execution, args.budget_id), summed(args.dimensions, args.deltas)
     if args.known_dimensions_only and not (deltas := known_amounts(budget, deltas)):
         return UsageApplied()

@@ -2,7 +2,10 @@
 
 A fence is the triple (lease id, lease epoch, attempt id). Every store compares the whole triple, because an
 epoch alone can repeat after a failover. The checks run in this order, and the first failure determines the
-error: phase, revocation, identity.
+error: phase, revocation, identity, writes.
+
+A failover can also keep a lease and lose later commits under it. So a fence may list the writes that its
+holder has seen acknowledged, and is refused if the store lacks one.
 
 A lease ends when a newer lease is granted, when it is revoked, or when the execution ends; time alone never
 ends it. Expiry only allows other workers to reclaim the execution. Until one does, the holder can continue,
@@ -19,10 +22,12 @@ from flowfabric import errors
 from flowfabric.contracts.handles import Handle, HandleKind, HandlePayload, encode_handle
 from flowfabric.contracts.ids import (
     OPERATOR_OVERRIDE,
+    FenceWrites,
     LeaseFence,
 )
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.records import Attempt, Execution, Lease, ReleasedLease
+from flowfabric.core.lease_writes import includes, with_write
+from flowfabric.core.records import Attempt, Execution, Key, Lease, LeaseWrites, ReleasedLease, key_for
 from flowfabric.core.registry import RULES
 from flowfabric.core.rules.shared.transitions import regain_lease
 from flowfabric.core.vocabulary import LeaseState
@@ -64,8 +69,12 @@ def not_active(execution: Execution) -> errors.ExecutionNotActive:
     )
 
 
-def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> tuple[Lease, Attempt]:
+def check_lease(
+    work: Work, execution: Execution, fence: LeaseFence | None, *, in_partition: bool = True
+) -> tuple[Lease, Attempt]:
     """Return the execution's current lease and attempt, after checking them against ``fence`` if given.
+
+    The fence's writes are ignored unless the command commits in the execution's partition.
 
     Raises:
         ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
@@ -80,7 +89,44 @@ def check_lease(work: Work, execution: Execution, fence: LeaseFence | None) -> t
         if (fence.lease_id, fence.lease_epoch, fence.attempt_id) != current:
             raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
         work.presented_lease_id = lease.lease_id
+        if fence.writes is not None and in_partition:
+            _check_writes(work, execution.execution_id, fence.writes)
     return lease, attempt
+
+
+def _check_writes(work: Work, execution_id: str, writes: FenceWrites) -> None:
+    if writes.acknowledged:
+        stored = work.read(LeaseWrites, f"{execution_id}/{work.presented_lease_id}")
+        if stored is None or not includes(stored.committed, writes.acknowledged):
+            raise errors.StaleLease(
+                "The store has lost writes that it acknowledged under this lease, probably in a failover. "
+                "Release the lease, and continue from the stored journal.",
+                execution_id=execution_id,
+                has_lost_writes=True,
+            )
+    work.presented_writes = execution_id, writes
+
+
+def count_write(work: Work, execution_id: str, writes: FenceWrites) -> None:
+    """Store the number of a command that its rule has accepted, or drop the count if the lease has ended."""
+    lease_id = work.presented_lease_id
+    identity = f"{execution_id}/{lease_id}"
+    changed = work.writes.get(key_for(Execution, execution_id))
+    if isinstance(changed, Execution) and changed.lease is None:
+        if writes.acknowledged and (stored := work.read(LeaseWrites, identity)) is not None:
+            work.remove(stored)
+    elif writes.number:
+        stored = work.read_new(LeaseWrites, identity)
+        committed = with_write(() if stored is None else stored.committed, writes)
+        work.add(LeaseWrites(execution_id=execution_id, lease_id=lease_id, committed=committed))
+
+
+def keys_of_writes(command: Any) -> tuple[Key, ...]:
+    """Return the key of the record with which a command's fence is checked, if it lists any writes."""
+    fence = getattr(command, "fence", None)
+    if fence is None or fence.writes is None or not fence.writes.acknowledged:
+        return ()
+    return (key_for(LeaseWrites, f"{command.execution_id}/{fence.lease_id}"),)
 
 
 def is_leased(execution: Execution, fence: LeaseFence) -> bool:

@@ -212,7 +212,9 @@ def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> Cr
             ``open_waitpoint``.
     """
     execution = work.execution(args.execution_id)
-    fence = LeaseFence(lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id)
+    fence = LeaseFence(
+        lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id, writes=args.writes
+    )
     lease, attempt = fenced(work, execution, fence)
     if attempt.attempt_index != args.attempt_index:
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)

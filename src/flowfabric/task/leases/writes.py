@@ -1,0 +1,90 @@
+"""The worker's count of the writes under a lease, by which the store detects that a failover has lost one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
+from flowfabric.contracts.budgets import ReportUsageArgs
+from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
+from flowfabric.contracts.flows import FixParentResultsArgs
+from flowfabric.contracts.ids import FenceWrites
+from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.notes import WriteNotesArgs
+from flowfabric.contracts.questions import RequestApprovalArgs
+from flowfabric.contracts.rollback import ClaimCompensationArgs
+from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs
+from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs, SuspendExecutionArgs
+from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.lease_writes import with_write
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.base import Command
+    from flowfabric.contracts.ids import WriteRanges
+
+C = TypeVar("C", bound="Command[Any]")
+
+NUMBERED: Final = frozenset(
+    {
+        CancelChildrenArgs,
+        ClaimCompensationArgs,
+        CreatePendingWaitpointArgs,
+        FixParentResultsArgs,
+        RecordCostArgs,
+        RecordSleepArgs,
+        RecordStepArgs,
+        RequestApprovalArgs,
+        SubmitChildrenArgs,
+        SuspendBranchesArgs,
+        SuspendExecutionArgs,
+        WriteNotesArgs,
+        WriteTagsArgs,
+    }
+)
+"""The commands that store something in the execution's partition on which the handler then relies."""
+IN_OTHER_PARTITION: Final = frozenset({ReportUsageArgs, ReserveUsageArgs})
+"""The commands whose commit cannot depend on the count."""
+
+
+class WriteCount:
+    """Numbers the writes under one lease, and keeps the numbers of those that the store has acknowledged."""
+
+    def __init__(self) -> None:
+        self._acknowledged: WriteRanges = ()
+        self._latest = 0
+        self._open: dict[int, None] = {}
+        """The numbers of the writes that wait for an answer, oldest first."""
+
+    def begin(self, command: C) -> tuple[C, FenceWrites | None]:
+        """Return the command as it is to be sent, and the write to pass to ``end`` if it is numbered."""
+        if type(command) not in NUMBERED:
+            return self.checking(command), None
+        self._latest += 1
+        self._open[self._latest] = None
+        write = FenceWrites(
+            acknowledged=self._acknowledged, number=self._latest, oldest_open=next(iter(self._open))
+        )
+        return _with_writes(command, write), write
+
+    def end(self, write: FenceWrites, outcome: object) -> None:
+        """Record a write's outcome, which is None if it was refused or given up."""
+        del self._open[write.number]
+        # A poll that ends no wait may have committed nothing.
+        if outcome is not None and (type(outcome) is not BranchesAnswered or outcome.entries):
+            self._acknowledged = with_write(self._acknowledged, write)
+
+    def checking(self, command: C) -> C:
+        """Return the command with the acknowledged writes in its fence. Any thread may call this."""
+        has_fence = getattr(command, "fence", None) is not None
+        if not (self._acknowledged and has_fence) or type(command) in IN_OTHER_PARTITION:
+            return command
+        return _with_writes(command, FenceWrites(acknowledged=self._acknowledged))
+
+
+def _with_writes(command: C, writes: FenceWrites) -> C:
+    fence = getattr(command, "fence", None)
+    if fence is None:  # A waitpoint's command has the parts of the fence as its own fields.
+        return replace(command, writes=writes)
+    return replace(command, fence=replace(fence, writes=writes))
