@@ -511,3 +511,20 @@ async def test_a_handler_that_ignores_its_timeout_expires_long_before_its_next_r
         run = await app.submit(stubborn)
         assert (await ended(run)).failure_reason == "attempt_timeout"
         may_end.set()
+
+
+async def test_a_timeout_that_the_store_finds_not_due_yet_is_reported_again(app):
+    attempts, restart_clock = [], await stop_clock(app)
+
+    @app.handler(timeout=0.05, retries=1, backoff=FixedBackoff(delay_ms=0))
+    async def slow(task: Task) -> None:
+        attempts.append(task.attempt)
+        try:
+            await asyncio.sleep(0 if task.attempt else 60)
+        except asyncio.CancelledError:
+            asyncio.get_running_loop().call_later(0.1, restart_clock)
+            raise
+
+    async with working(app, lease_ttl_ms=600_000):
+        await (await app.submit(slow)).result(timeout=20)
+    assert attempts == [0, 1]

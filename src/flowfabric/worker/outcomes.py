@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from flowfabric import errors
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     DelayExecutionArgs,
+    ExecutionAlreadyTerminal,
     ExecutionCompleted,
     ExpireExecutionArgs,
     ExpireReason,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
 
+REPEAT_DELAYS_S: Final = (0.05, 0.2, 1.0, 5.0)
 log = logging.getLogger("flowfabric.worker")
 
 
@@ -150,6 +152,8 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
                 else await _command(leased, outcome, release)
             )
             result = await leased.report(command)
+            if isinstance(result, ExecutionAlreadyTerminal) and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
+                await _repeat_timeout(leased, command)
         except HeldBackInterrupt as refused:
             outcome = HeldBack(refused.reason)
             result = await leased.report(await _command(leased, outcome, release))
@@ -170,6 +174,21 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
             log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
         elif isinstance(outcome, Failed):
             log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
+
+
+async def _repeat_timeout(leased: LeasedEngine, command: Command[Any]) -> None:
+    """Report a timeout again, which was not due yet if the engine's estimate of the store's clock is behind.
+
+    The store's own timer waits for the worker, so the attempt would otherwise end like that of a dead worker.
+    """
+    for delay_s in REPEAT_DELAYS_S:
+        try:
+            await leased.report(leased.lease.renewal())
+        except LEASE_LOST:
+            return  # The store has ended the attempt.
+        await asyncio.sleep(delay_s)
+        if not isinstance(await leased.report(command), ExecutionAlreadyTerminal):
+            return
 
 
 async def hand_back(leased: LeasedEngine, release: str) -> None:
