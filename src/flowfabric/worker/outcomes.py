@@ -151,9 +151,7 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
                 if isinstance(outcome, CompleteExecutionArgs)
                 else await _command(leased, outcome, release)
             )
-            result = await leased.report(command)
-            if isinstance(result, ExecutionAlreadyTerminal) and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
-                await _repeat_timeout(leased, command)
+            result = await _send(leased, command)
         except HeldBackInterrupt as refused:
             outcome = HeldBack(refused.reason)
             result = await leased.report(await _command(leased, outcome, release))
@@ -176,19 +174,22 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
             log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
 
 
-async def _repeat_timeout(leased: LeasedEngine, command: Command[Any]) -> None:
-    """Report a timeout again, which was not due yet if the engine's estimate of the store's clock is behind.
+async def _send(leased: LeasedEngine, command: Command[Any]) -> Any:
+    """Send an outcome. Repeat a timeout that is not due yet by the engine's estimate of the store's clock.
 
     The store's own timer waits for the worker, so the attempt would otherwise end like that of a dead worker.
     """
-    for delay_s in REPEAT_DELAYS_S:
+    result = await leased.report(command)
+    for delay_s in REPEAT_DELAYS_S if leased.lease.stop_reason is Stop.ATTEMPT_TIMEOUT else ():
+        if not isinstance(result, ExecutionAlreadyTerminal):
+            break
         try:
             await leased.report(leased.lease.renewal())
         except LEASE_LOST:
-            return  # The store has ended the attempt.
+            break  # The store has ended the attempt.
         await asyncio.sleep(delay_s)
-        if not isinstance(await leased.report(command), ExecutionAlreadyTerminal):
-            return
+        result = await leased.report(command)
+    return result
 
 
 async def hand_back(leased: LeasedEngine, release: str) -> None:
