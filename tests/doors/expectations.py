@@ -24,7 +24,8 @@ def after_submission(case, submission):
     options = case.declared | given
     quota_key = options.get("quota_key")
     if isinstance(quota_key, Computed):
-        quota_key = quota_key.of(call) if submission.interface in WITH_HANDLER else None
+        has_key = submission.interface in WITH_HANDLER or submission.interface.endswith("schedule")
+        quota_key = quota_key.of(call) if has_key else None
     facts = {
         "arguments": [arguments_of(call)],
         "lock": value_of(options["lock"], call),

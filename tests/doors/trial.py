@@ -112,7 +112,7 @@ class Trial:
             return
         facts = expectations.after_correction(case)
         is_outdated = expectations.is_journal_outdated(case, before["lock"], facts["lock"])
-        if is_outdated and "lock" in case.correction.options:
+        if is_outdated and ("lock" in case.correction.options or case.correction.interface == "python"):
             await self.expect_refusal("a journal of another lock", self.send_correction(original_id))
             return
         if case.correction.flaw:
