@@ -528,3 +528,25 @@ async def test_a_timeout_that_the_store_finds_not_due_yet_is_reported_again(app)
     async with working(app, lease_ttl_ms=600_000):
         await (await app.submit(slow)).result(timeout=20)
     assert attempts == [0, 1]
+
+
+async def test_a_block_that_is_handed_over_in_an_outage_raises_no_store_error():
+    store, is_inside, seen = FaultyStore(MemoryStore()), asyncio.Event(), []
+    async with FlowFabric(store=store) as app:
+
+        @app.handler(limits={"tokens": 100})
+        async def paying(task: Task) -> None:
+            try:
+                async with task.reserve(tokens=30):
+                    store.lost_commits = 10_000
+                    is_inside.set()
+                    await asyncio.sleep(60)
+            except BaseException as error:
+                seen.append(type(error))
+                store.lost_commits = 0
+                raise
+
+        async with working(app):
+            await app.submit(paying)
+            await is_inside.wait()
+    assert seen == [asyncio.CancelledError]

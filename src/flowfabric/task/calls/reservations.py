@@ -31,6 +31,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
 from flowfabric.core.roles import Role, enclosing_calls
 from flowfabric.engine.ids import new_uuid4
+from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failed_cleanups import Repetition
@@ -309,7 +310,12 @@ class ReserveBlock:
             else:
                 cost = self._spent if has_raised and not is_cut_off else {**self._amounts, **self._spent}
                 leaving = self._count(self._own_cost(cost), has_raised=has_raised, is_cut_off=is_cut_off)
-            await asyncio.shield(leaving)
+            try:
+                await asyncio.shield(leaving)
+            except errors.FlowFabricError as error:
+                # A stopped handler waits for no outage. The reservation is then settled like a dead worker's.
+                if not (leased.lease.is_interrupted and may_pass(error)):
+                    raise
 
     async def _stop(self) -> None:
         """Charge the worst-case cost for an interrupted step, whose actual cost is unknown.
