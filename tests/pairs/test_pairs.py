@@ -52,3 +52,10 @@ async def test_a_feature_withstands_a_disturbance_in_a_resident_handler(feature,
     )
     assert not series.faults, "\n".join(series.faults)
     assert series.played == 2
+
+
+async def test_a_block_that_is_cancelled_before_its_step_is_not_charged_again_by_the_rollback(caplog):
+    caplog.set_level("CRITICAL", "flowfabric")
+    series = Series()
+    await series.pair("reservation_around_step", "async", "cancel", lambda moments: moments[:10])
+    assert not series.faults, "\n".join(series.faults)

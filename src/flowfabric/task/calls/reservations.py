@@ -154,7 +154,7 @@ class ReserveBlock:
         self._spent = {}
         self._lock = asyncio.Lock()
         self._has_steps = any(state.step for state in self._states)
-        self._has_results = self._has_begun_steps = False
+        self._has_results = self._has_begun_steps = self._has_reached_step = False
         last = self._states[-1] if self._states else self._state()
         self._counted, self._inner = last.counted, last.inner
         self.reservation_id = self._inherited_id = (
@@ -226,9 +226,11 @@ class ReserveBlock:
             return False  # A thread that the block has started is working for another run.
         return self.is_open and self._level == _step_level()
 
-    def note_result(self) -> None:
-        """Record that a step in the ``reserve`` block returned its result from the journal."""
-        self._has_steps = self._has_results = True
+    def note_step(self, *, has_result: bool) -> None:
+        """Record that the ``reserve`` block has reached a step, whose result may be in the journal."""
+        self._has_reached_step = True
+        if has_result:
+            self._has_steps = self._has_results = True
 
     async def cover(self, step: str) -> None:
         """Wait until a reservation is held and recorded for a step that is about to start."""
@@ -308,7 +310,10 @@ class ReserveBlock:
             if is_cut_off and leased.lease.is_interrupted and self._has_steps:
                 leaving = self._stop()
             else:
-                cost = self._spent if has_raised and not is_cut_off else {**self._amounts, **self._spent}
+                # A block that is cut off before its first step may begin has paid nothing.
+                is_unpaid = self._has_reached_step and not self._has_steps
+                is_known = has_raised and (is_unpaid or not is_cut_off)
+                cost = self._spent if is_known else {**self._amounts, **self._spent}
                 leaving = self._count(self._own_cost(cost), has_raised=has_raised, is_cut_off=is_cut_off)
             try:
                 await asyncio.shield(leaving)

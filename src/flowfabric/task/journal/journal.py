@@ -314,9 +314,9 @@ class Journal(Entries):
         if isinstance(call := current_call.get(), JournalCall):
             if entry is None:
                 call.new = journal_key, role
-            elif KINDS[role] is JournalKind.STEP and call.may_spend:
+            if call.may_spend and KINDS[role] is JournalKind.STEP:
                 for reservation in reservations_around():
-                    reservation.note_result()
+                    reservation.note_step(has_result=entry is not None)
         return entry
 
     # Calls

@@ -18,8 +18,8 @@ class ReservedBlock(Protocol):
     def held_in(self, budget_id: str | None) -> dict[str, int]:
         """Return the amounts that the block holds in a budget, or in the execution's own limits."""
 
-    def note_result(self) -> None:
-        """Record that a step in the block returned its result from the journal."""
+    def note_step(self, *, has_result: bool) -> None:
+        """Record that the block has reached a step, whose result may be in the journal."""
 
     async def cover(self, step: str) -> None:
         """Wait until a reservation is held and recorded for a step that is about to start."""
