@@ -177,14 +177,15 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
 async def _send(leased: LeasedEngine, command: Command[Any]) -> Any:
     """Send an outcome. Repeat a timeout that is not due yet by the engine's estimate of the store's clock.
 
-    The store's own timer waits for the worker, so the attempt would otherwise end like that of a dead worker.
+    If the store's own timer waits for the worker, the attempt would otherwise end like that of a dead worker.
     """
-    result = await leased.report(command)
-    for delay_s in REPEAT_DELAYS_S if leased.lease.stop_reason is Stop.ATTEMPT_TIMEOUT else ():
+    lease, result = leased.lease, await leased.report(command)
+    is_awaited = lease.stop_reason is Stop.ATTEMPT_TIMEOUT and lease.watches_timeout
+    for delay_s in REPEAT_DELAYS_S if is_awaited else ():
         if not isinstance(result, ExecutionAlreadyTerminal):
             break
         try:
-            await leased.report(leased.lease.renewal())
+            await leased.report(lease.renewal())
         except LEASE_LOST:
             break  # The store has ended the attempt.
         await asyncio.sleep(delay_s)

@@ -505,6 +505,7 @@ class Worker:
         for lease in leases:
             if is_stopping:
                 lease.stop(Stop.HAND_OVER)
+            lease.watches_timeout = self._watches_timeouts
             slot = self._slots.take()
             task = self._runner.run(lease, slot, self._ended)
             self._running[task] = lease, slot

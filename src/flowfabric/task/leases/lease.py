@@ -130,6 +130,7 @@ class Lease:
         limit_at: the monotonic time of that limit.
         timed_out_at: the monotonic time by which the attempt's timeout has passed in the store too, if the
             run has not waited for a pool process.
+        watches_timeout: whether the store's timer for that timeout waits for this worker's report.
         pool_wait: the time by which such waits extend the timeout, or None if the attempt has no timeout.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
@@ -150,7 +151,7 @@ class Lease:
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
-    alone = is_cached = is_outlived = hides_values = has_lost_writes = False
+    alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
