@@ -44,5 +44,5 @@ async def test_a_handler_that_stops_at_its_timeout_costs_the_schedule_no_time():
         await asyncio.Event().wait()
 
     async with simulate(ff) as sim:
-        await sim.advance(15)
+        await sim.advance(15.5)  # past the third timeout, whichever second the clock starts at
         assert await ff.runs(state="expired").count() == 3
