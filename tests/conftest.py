@@ -1,5 +1,6 @@
 """Defaults of the whole suite; the fixtures of a subject are in that subject's folder."""
 
+import asyncio
 import gc
 import itertools
 from functools import cache
@@ -19,6 +20,9 @@ pytest_plugins = ["tests.needs"]
 settings.register_profile("suite", deadline=None, max_examples=100, derandomize=True, print_blob=True)
 settings.register_profile("long", settings.get_profile("suite"), max_examples=5_000, derandomize=False)
 settings.load_profile("suite")
+
+# Old versions of pytest-asyncio would otherwise create a default loop, which nothing closes.
+asyncio.set_event_loop(None)
 
 _folders = itertools.count()
 
