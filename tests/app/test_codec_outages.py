@@ -200,6 +200,7 @@ async def test_a_reader_that_needs_no_value_is_answered_in_an_outage(sim, ff, bu
     assert await run.state() == "completed"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("impatient")
 @READS
 @pytest.mark.parametrize("place", ["handler", "step", "handler without a task", "compensation"])

@@ -45,6 +45,7 @@ def typed(function, **annotations):
     return function
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", TYPED)
 async def test_an_input_arrives_as_it_was_sent(ff, sim, name):
     value, kind = TYPED[name]
@@ -70,6 +71,7 @@ async def test_an_input_arrives_as_it_was_sent(ff, sim, name):
     assert list(map(picture, seen)) == [picture(value)] * 5
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SELF_DESCRIBING)
 async def test_a_value_arrives_although_its_sender_does_not_know_the_type(ff, sim, name):
     value, kind = SELF_DESCRIBING[name]
@@ -92,6 +94,7 @@ async def test_a_value_arrives_although_its_sender_does_not_know_the_type(ff, si
     assert list(map(picture, seen)) == [picture(value)] * 4
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", RESULTS)
 async def test_a_result_arrives_as_it_was_returned(ff, sim, name):
     value, kind = RESULTS[name]

@@ -45,6 +45,7 @@ def test_a_sample_of_every_command_passes_the_quick_half(kind):
         assert passes(samples.struct(kind, full=full))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", samples.command_types(), ids=lambda kind: kind.__name__)
 def test_a_field_of_the_wrong_type_is_named_in_every_command(kind):
     good = samples.struct(kind, full=True)

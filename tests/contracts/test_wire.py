@@ -29,6 +29,7 @@ def create(**changes):
     return {**fields, **changes}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("full", [False, True], ids=["required", "all fields"])
 @pytest.mark.parametrize("kind", samples.struct_types(), ids=lambda kind: kind.__name__)
 def test_every_type_survives_a_round_trip_through_json(kind, full):
@@ -36,6 +37,7 @@ def test_every_type_survives_a_round_trip_through_json(kind, full):
     assert from_json(to_json(value), kind) == value
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", samples.struct_types(), ids=lambda kind: kind.__name__)
 def test_every_type_survives_a_round_trip_through_a_store(kind):
     value = samples.struct(kind, full=True)

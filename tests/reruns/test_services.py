@@ -182,6 +182,7 @@ async def body(task):
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("start", STARTS)
 async def test_a_task_that_handler_code_starts_continues_only_if_others_can_use_it(ending, start):
     tasks = []

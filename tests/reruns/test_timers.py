@@ -200,6 +200,7 @@ async def passed_on(task, work):
         raise Retry("again") from None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("retried", ["handler", "step"])
 @pytest.mark.parametrize(
     "wait",

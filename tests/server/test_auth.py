@@ -66,6 +66,7 @@ def test_only_health_metrics_the_documents_and_links_are_open() -> None:
     }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_without_a_token_no_route_answers(client: httpx.AsyncClient, route: Route) -> None:
     answer = await client.request(route.method, concrete(route))

@@ -52,6 +52,7 @@ async def test_a_body_that_is_meant_to_harm_is_refused(client: httpx.AsyncClient
     assert listed.json()["executions"] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", HARMFUL)
 @pytest.mark.parametrize("path", ["/v1/flows", "/v1/commands/create_flow", "/v1/commands", "/w/answer"])
 async def test_no_route_breaks_on_it(client: httpx.AsyncClient, path: str, name: str) -> None:
@@ -101,6 +102,7 @@ async def test_a_payload_is_one_array_of_bytes(client: httpx.AsyncClient, member
 BODIES = [route for route in ROUTES if route.body_bytes_max and not route.path_operations]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("route", BODIES, ids=lambda route: f"{route.method} {route.path}")
 async def test_a_body_may_be_as_long_as_its_limit_and_not_a_byte_longer(
     client: httpx.AsyncClient, route: Route

@@ -170,6 +170,7 @@ async def test_no_diagnostic_is_stored_with_a_secret(ff, sim):
     assert found_in(stored) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("role", [Role.READ, Role.SUBMIT])
 async def test_no_route_shows_a_secret_that_an_earlier_release_has_stored(ff, sim, role, monkeypatch):

@@ -47,6 +47,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
     assert (copy.keyed_until, copy.blockers) == (None, ())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("again", ["replay", "replay with the journal", "fork"])
 @pytest.mark.parametrize("first_end", ["expired", "rolled back", "cancelled early"])
 @pytest.mark.parametrize("given", ["duration", "submitted duration", "instant"])

@@ -130,6 +130,7 @@ def test_no_cut_leaves_a_part_of_a_secret(kind):
         assert (before + "***" + after).endswith(mask(text, start=cut))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "unit",

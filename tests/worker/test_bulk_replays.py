@@ -70,6 +70,7 @@ async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named(ff, sim, shop,
     assert await failed.replay() == 0  # The failed child keeps its completed parent.
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("batch", [2, 256])
 @pytest.mark.parametrize("pause", [0, 1])
 @pytest.mark.parametrize(

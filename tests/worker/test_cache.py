@@ -122,6 +122,7 @@ async def test_a_worker_sees_the_turns_that_another_has_taken(scene):
     assert scene.heard == ["a0", "b1", "c2", "d3", "e4"]
 
 
+@pytest.mark.exhaustive
 @STYLES
 @pytest.mark.parametrize("lost", ["b", "bc"])
 @pytest.mark.parametrize("by_another", ["", "x", "xy"])

@@ -17,6 +17,7 @@ CALLS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", CALLS)
 @pytest.mark.parametrize("lane", ["default", "other"])
 @pytest.mark.parametrize("measure", ["pause_lane", "drain_lane", "disable_lane"])

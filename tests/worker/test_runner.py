@@ -54,6 +54,7 @@ FAILURES: list[tuple[BaseException, str, str]] = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("raised", "category", "words"), FAILURES, ids=lambda value: type(value).__name__)
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "sync"])
 @pytest.mark.scenario("RETRY-008")

@@ -148,6 +148,7 @@ async def steps_of(run):
     return {step.name for step in await run.steps()}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", [*NARROW, *WHOLE])
 async def test_a_changed_compensation_is_held_back_until_the_old_input_returns(ff, sim, form):
     ordering(ff, (NARROW | WHOLE)[form])
@@ -163,6 +164,7 @@ async def test_a_changed_compensation_is_held_back_until_the_old_input_returns(f
     assert refunds == [100]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("in_branch", [False, True])
 @pytest.mark.parametrize("form", NARROW)
 async def test_another_part_of_the_input_can_be_corrected(ff, sim, form, in_branch):

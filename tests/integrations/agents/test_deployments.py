@@ -42,6 +42,7 @@ def shop(paid, version, *, asks=False, bound=1_000, name="refund", output=str):
     return ff, chat
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("version", [None, 1])
 @pytest.mark.parametrize(
     ("old", "new", "said", "expected"),

@@ -70,6 +70,7 @@ OUTPUTS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", OUTPUTS)
 async def test_every_run_gets_the_first_output(ff, sim, name):
     output_type, text, kind = OUTPUTS[name]

@@ -94,6 +94,7 @@ async def test_a_tool_that_fails_keeps_the_usage_of_its_delegates(ff, sim, retri
     assert (usage.total_tokens, counted) == (120, 120)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("agents", [1, 2])
 @pytest.mark.parametrize("kind", ["tool", "text", "validator", "validator of a tool"])
 async def test_output_functions_and_validators_add_the_usage_of_their_delegate(ff, sim, kind, agents):

@@ -126,6 +126,7 @@ async def paying(ff, sim, paid, sent):
     return run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("journal_format", [3, 4])
 @pytest.mark.parametrize("to", [{"ann": 9}, {}, {"bob": 5}, {"bob": 9, "ann": 1}, {"cy": 1}])
 async def test_an_edit_replaces_keys_that_validation_has_respelled(ff, sim, monkeypatch, to, journal_format):

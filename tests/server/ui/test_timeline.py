@@ -492,6 +492,7 @@ async def test_encrypted_values_are_described(start, visit):
         assert ("stored with the codec" in selection, "hush" in selection) == (True, False)
 
 
+@pytest.mark.exhaustive
 @every_name
 @pytest.mark.parametrize("in_branch", [False, True])
 async def test_a_step_has_one_row_under_the_name_that_its_user_chose(start, visit, tick, name, in_branch):

@@ -102,6 +102,7 @@ async def in_a_race(shop, task, price):
     await task.step("pay it", shop.pay, price)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("body", [plainly, with_a_step_between, in_branches, in_a_race])
 @pytest.mark.parametrize("cause", ["retry", "replay", "fork"])
 async def test_an_answer_is_not_reused_for_another_question(shop, sim, cause, body):

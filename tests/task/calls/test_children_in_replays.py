@@ -72,6 +72,7 @@ async def shop(ff, simulating):
         assert (await audit(ff.engine)).violations == ()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["retry", "replay", "fork"])
 @pytest.mark.parametrize("group", ["race", "quorum"])
 @pytest.mark.parametrize("call", ["submit", "call", "map"])

@@ -375,6 +375,7 @@ async def wrapped(task, paid, *budgets):
         raise RuntimeError("the model is unavailable") from error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ask", [report, wrapped])
 @pytest.mark.parametrize("where", ["handler", "child"])
 @pytest.mark.parametrize("account", ["attached", "deny", "pause", "cancel"])

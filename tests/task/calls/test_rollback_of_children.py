@@ -69,6 +69,7 @@ async def planned(sim, start, *, has_own=True, **options):
     return run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_own", [True, False], ids=["own compensation", "none"])
 @pytest.mark.parametrize("end", ["cancelled", "failed", "expired"])
 @pytest.mark.parametrize("start", ["child", "grandchild", "below a completed child"])

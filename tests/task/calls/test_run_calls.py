@@ -282,6 +282,7 @@ def test_the_tables_have_every_method():
     ] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("use", "handle"), [(use, handle) for use in METHODS for handle in HANDLES])
 async def test_a_method_acts_once_and_its_answer_outlives_the_run(ff, sim, use, handle):
     body, result, effects = program(ff, use, handle)

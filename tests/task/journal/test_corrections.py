@@ -50,6 +50,7 @@ async def failed(request, ff, sim, did):
     return run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("items", [["a", "c", "d"], ["a", "c", "d", "e"], ["0", "a", "c", "d"]])
 async def test_moved_items_are_handled_once_or_held_back(sim, did, failed, items):
     await failed.replay(input=items, keep_journal=True)

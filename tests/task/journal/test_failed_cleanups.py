@@ -38,6 +38,7 @@ def failing(times):
     return balance
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("version", [None, 1])
 @pytest.mark.parametrize("raiser", ["step", "handler"])
 @pytest.mark.parametrize("how", SIGN_OUT)

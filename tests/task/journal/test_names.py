@@ -37,6 +37,7 @@ def ordering(did, name, *, in_branch=False, **options):
     return app_of(order, **options)
 
 
+@pytest.mark.exhaustive
 @every_name
 @pytest.mark.parametrize("in_branch", [False, True])
 async def test_a_step_runs_once_and_is_shown_under_its_name(sim, did, name, in_branch):
@@ -48,6 +49,7 @@ async def test_a_step_runs_once_and_is_shown_under_its_name(sim, did, name, in_b
     assert name in [row[2].strip() for row in journal_rows(entries)]
 
 
+@pytest.mark.exhaustive
 @every_name
 @pytest.mark.parametrize("in_branch", [False, True])
 @pytest.mark.parametrize("is_old_name", [True, False])
@@ -60,6 +62,7 @@ async def test_a_renamed_step_is_held_back(sim, did, name, in_branch, is_old_nam
     assert "was recorded and was not asked for" in await why(sim, run)
 
 
+@pytest.mark.exhaustive
 @every_name
 async def test_a_fork_starts_at_exactly_the_named_step(sim, did, name):
 

@@ -73,6 +73,7 @@ TELL = {
 }
 
 
+@pytest.mark.exhaustive
 @SHAPES
 @pytest.mark.parametrize("failures", [1, 3])
 @pytest.mark.parametrize("how", TELL)
@@ -350,6 +351,7 @@ async def with_waitpoint(task, did, item, count):
     await task.step("mail", lambda name, _: did.append(name), item, waitpoint.token)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("bad", ["a", "b", "ac", "bc"])
 @pytest.mark.parametrize(
     "mail", [with_object, with_key, with_waitpoint, with_method, with_closure, with_number, with_helper]
@@ -434,6 +436,7 @@ CHECK_ALL = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", CHECK_ALL)
 @pytest.mark.parametrize(
     ("ship", "shipped"),

@@ -86,6 +86,7 @@ async def test_the_version_goes_with_the_journal_in_a_replay(sim, did, keep_jour
     assert await run.result() == version
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shape", [script, in_a_thread, behind_a_pool, in_a_group, in_tasks])
 @pytest.mark.parametrize("changed", ["a x . c", "a . x"], ids=["renamed", "removed"])
 async def test_a_new_step_does_not_pass_a_recorded_one(sim, did, shape, changed):

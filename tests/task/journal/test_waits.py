@@ -303,6 +303,7 @@ async def test_threads_of_a_plain_handler_wait_at_the_same_time(ff, sim) -> None
     assert threading.active_count() - threads_before < 20
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(8))
 async def test_random_branches_do_each_thing_once_whenever_an_attempt_ends(seed: int) -> None:
     """Steps, sleeps and waits in nested branches, while attempts fail at random places."""
