@@ -13,6 +13,7 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from flowfabric.client.batches import FailedBatches
+from flowfabric.client.lifted_limits import warn_of_lifted_limit
 from flowfabric.client.run_calls import RunCalls, Sender
 from flowfabric.client.runs import Run
 from flowfabric.contracts.executions import (
@@ -208,6 +209,7 @@ class Submissions:
         is_repeatable = options.get("idempotency_key") or options.get("execution_id")
         inherited = _inherited_fields(options, policy) if registered and is_repeatable else ()
         if registered is not None and registered.policy is not None:
+            warn_of_lifted_limit(kind, policy, registered.policy)
             policy = with_early_parts(policy, registered.policy)
         priority, execution_id = options.get("priority"), options.get("execution_id")
         declared_parts = parts_left_open(options.get("lane"), priority) if registered is None else ()

@@ -1,0 +1,30 @@
+"""The warning for a submission whose timeout policy lifts a limit of its handler.
+
+The limits are not merged, because programs lift a handler's limit in this way on purpose.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.policy import ExecutionPolicy
+
+log = logging.getLogger("flowfabric")
+
+
+def warn_of_lifted_limit(kind: str, policy: ExecutionPolicy | None, handler_policy: ExecutionPolicy) -> None:
+    """Warn if a submission's policy sets one time limit and omits the handler's other one."""
+    own, inherited = policy and policy.timeout_policy, handler_policy.timeout_policy
+    if own is None or inherited is None or not (own.attempt_timeout_ms or own.execution_deadline_ms):
+        return
+    for option, field in (("timeout", "attempt_timeout_ms"), ("deadline", "execution_deadline_ms")):
+        if getattr(own, field) is None and (limit_ms := getattr(inherited, field)) is not None:
+            _warn_once(f"removes the {option} of {kind}; to keep it, add {field}={limit_ms}")
+
+
+@lru_cache(maxsize=1_024)
+def _warn_once(effect: str) -> None:
+    log.warning("the timeout_policy of a submission %s", effect)
