@@ -17,7 +17,7 @@ log = logging.getLogger("flowfabric")
 
 def warn_of_lifted_limit(kind: str, policy: ExecutionPolicy | None, handler_policy: ExecutionPolicy) -> None:
     """Warn if a submission's policy sets one time limit and omits the handler's other one."""
-    own, inherited = policy and policy.timeout_policy, handler_policy.timeout_policy
+    own, inherited = None if policy is None else policy.timeout_policy, handler_policy.timeout_policy
     if own is None or inherited is None or not (own.attempt_timeout_ms or own.execution_deadline_ms):
         return
     for option, field in (("timeout", "attempt_timeout_ms"), ("deadline", "execution_deadline_ms")):
