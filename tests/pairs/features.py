@@ -303,10 +303,10 @@ async def detached_child(task, world):
 @feature
 async def overlap(task, world):
     """The second submission replaces the input of the first, whose run is still waiting."""
-    options = {"lock": task.idempotency_key, "overlap": Debounce(YEAR), "detach": True}
-    first = await task.submit("independent", world.job("draft"), **options)
-    second = await task.submit("independent", world.job("final"), **options)
-    await first.cancel()
+    options = {"lock": task.idempotency_key, "overlap": Debounce(YEAR)}
+    first = await world.ff.submit("independent", world.job("draft"), **options)
+    second = await task.submit("independent", world.job("final"), detach=True, **options)
+    await first.cancel()  # through the app, because a worker's token may not cancel the run
     return [second.duplicate, (await second.wait()).public_state]
 
 

@@ -165,6 +165,22 @@ async def test_a_remote_worker_detaches_a_child_with_an_overlap_policy(operator,
     assert await result_of(operator, remote, parent) == [False, True]
 
 
+async def test_a_remote_worker_cannot_cancel_the_run_of_another_submitter_through_an_overlap(
+    operator, remote
+):
+    existing = await operator.submit("unserved", lock="index", overlap="skip")
+
+    @remote.handler
+    async def parent(task: Task) -> None:
+        same = await task.submit("unserved", lock="index", overlap="skip", detach=True)
+        assert same.execution_id == existing.execution_id
+        await same.cancel()
+
+    with pytest.raises(RunFailed, match="needs a token with the role submit"):
+        await result_of(operator, remote, parent)
+    assert await existing.state() == "waiting"
+
+
 async def test_a_child_that_is_refused_for_a_lost_lease_is_detached_under_the_next(operator, remote):
     revoked = []
 
