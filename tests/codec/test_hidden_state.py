@@ -247,3 +247,10 @@ def test_a_setting_that_the_reader_does_not_need_or_sets_itself_is_no_loss(value
         *encode_result(value, kind, "s"), kind
     )
     assert not caplog.records
+
+
+def test_a_zone_from_dateutil_is_known_although_zoneinfo_searches_other_folders(monkeypatch):
+    """The interpreters of conda have a time zone database of their own."""
+    monkeypatch.setattr("zoneinfo.TZPATH", ("/elsewhere",))
+    start = datetime(2027, 3, 20, 9, tzinfo=tz.gettz("Europe/Vilnius"))
+    assert {read.tzinfo.key for read in arrivals(start, datetime)} == {"Europe/Vilnius"}

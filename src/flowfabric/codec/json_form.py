@@ -374,7 +374,8 @@ def _zone_of_file(path: str) -> str:
     """Return the name under which ``ZoneInfo`` finds a zone's file, or an empty string if it does not."""
     from zoneinfo import TZPATH, ZoneInfo  # noqa: PLC0415 - slow to import, and rarely needed
 
-    name = next((path.removeprefix(f"{root}/") for root in TZPATH if path.startswith(f"{root}/")), path)
+    roots = (*TZPATH, *sys.modules["dateutil.tz"].TZPATHS)
+    name = next((path.removeprefix(f"{root}/") for root in roots if path.startswith(f"{root}/")), path)
     with suppress(LookupError, ValueError, OSError):
         return ZoneInfo(name).key
     return ""
