@@ -222,12 +222,16 @@ call_command("flowfabric", "submit", "post")
     assert (done.returncode, done.stderr.count("would store this one as plain text")) == (0, 7), done.stderr
 
 
-def test_a_pool_process_uses_the_test_database_and_sends_no_real_mail(site):
+@pytest.mark.parametrize(
+    "mail", ["", 'MAILERS = {"default": {"OPTIONS": {"host": "127.0.0.1"}}}'], ids=["old", "6.1"]
+)
+def test_a_pool_process_uses_the_test_database_and_sends_no_real_mail(site, mail):
     """Django's test runner changes these settings in memory, where a new process does not see them."""
-    site.edit(
-        "[Letter._meta.db_table, was_closed]", '[connection.settings_dict["NAME"], settings.EMAIL_BACKEND]'
-    )
-    site.edit("from django.db", "from django.conf import settings\nfrom django.db")
+    settings = site.folder / "site_settings.py"
+    settings.write_text(settings.read_text() + mail)
+    result = '[connection.settings_dict["NAME"], type(mail.get_connection()).__module__]'
+    site.edit("[Letter._meta.db_table, was_closed]", result)
+    site.edit("from django.db", "from django.core import mail\nfrom django.db")
     script = """
 from django.db import connection
 from django.test.utils import setup_databases, setup_test_environment
@@ -240,7 +244,7 @@ with simulate(ff):
     print(ff.submit(train).result())
 """
     done = site.run("manage.py", "shell", "-v", "0", "-c", script)
-    assert done.stdout == "['test.db', 'django.core.mail.backends.locmem.EmailBackend']\n", done.stderr
+    assert done.stdout == "['test.db', 'django.core.mail.backends.locmem']\n", done.stderr
 
 
 def test_an_input_that_is_too_large_after_the_codecs_is_refused_before_the_commit(site):

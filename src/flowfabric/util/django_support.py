@@ -36,7 +36,8 @@ class LiveSettings(NamedTuple):
     """The settings that Django's test runner changes in memory, which a new process cannot load."""
 
     database_names: dict[str, Any]
-    email_backend: str
+    email_backend: str | None
+    mailer_backends: dict[str, str | None]
 
 
 class Locale(NamedTuple):
@@ -64,7 +65,18 @@ def live_settings() -> LiveSettings | None:
         return None
     databases = import_module("django.db").connections.settings
     names = {alias: database["NAME"] for alias, database in databases.items()}
-    return LiveSettings(names, import_module("django.conf").settings.EMAIL_BACKEND)
+    backends = {alias: mailer.get("BACKEND") for alias, mailer in _mailers().items()}
+    return LiveSettings(names, getattr(_plain_settings(), "EMAIL_BACKEND", None), backends)
+
+
+def _plain_settings() -> Any:
+    """Return the settings without their proxy, which deprecates ``EMAIL_BACKEND`` since Django 6.1."""
+    return import_module("django.conf").settings._wrapped  # noqa: SLF001 - there is no public way
+
+
+def _mailers() -> dict[str, Any]:
+    """Return the setting ``MAILERS``, which replaces ``EMAIL_BACKEND`` since Django 6.1."""
+    return getattr(_plain_settings(), "MAILERS", {}) if import_module("django").VERSION >= (6, 1) else {}
 
 
 def set_up_like_worker(live: LiveSettings) -> None:
@@ -76,7 +88,13 @@ def set_up_like_worker(live: LiveSettings) -> None:
     databases = import_module("django.db").connections.settings
     for alias in live.database_names.keys() & databases.keys():
         databases[alias]["NAME"] = live.database_names[alias]
-    import_module("django.conf").settings.EMAIL_BACKEND = live.email_backend
+    if live.email_backend not in (None, getattr(_plain_settings(), "EMAIL_BACKEND", None)):
+        _plain_settings().EMAIL_BACKEND = live.email_backend
+        vars(import_module("django.conf").settings).pop("EMAIL_BACKEND", None)  # the proxy's cached value
+    mailers = _mailers()
+    for alias, backend in live.mailer_backends.items():
+        if backend not in (None, mailers.get(alias, {}).get("BACKEND")):
+            mailers[alias] = {"BACKEND": backend}
 
 
 def load_django_project() -> None:
