@@ -208,10 +208,13 @@ def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:
 def _is_own_future(future: Any, is_own: Callable[[Any], bool]) -> bool:
     """Return whether only the handler's own tasks and calls can resolve a future.
 
-    The check looks through ``gather`` and ``shield``.
+    The check looks through ``gather`` and ``shield``, and through a task that directly awaits one of those
+    tasks but is no branch, because a library has made it without the event loop's task factory.
     """
     if isinstance(future, Join) or is_own(future):
         return True
+    if (awaited := getattr(future, "_fut_waiter", None)) is not None:
+        return not awaited.done() and is_own(awaited)
     # A `gather` or `shield` without pending futures resolves in the next loop iteration.
     pending = [child for child in inner_futures(future) if not child.done()]
     return bool(pending) and all(_is_own_future(child, is_own) for child in pending)
