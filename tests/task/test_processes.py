@@ -180,7 +180,7 @@ async def main():
 asyncio.run(main())
 """
     pipes = dict.fromkeys(("stdin", "stderr"), subprocess.PIPE)
-    with subprocess.Popen([sys.executable, "-c", program], **pipes) as worker:
+    with subprocess.Popen([sys.executable, "-Wignore:This process", "-c", program], **pipes) as worker:
         assert worker.stderr.readline() == b"busy\n"
         [sleeping] = [one for one in psutil.Process(worker.pid).children() if one.children()]
         worker.kill()
