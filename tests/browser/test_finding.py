@@ -125,4 +125,5 @@ async def test_replaying_a_failed_child_leads_to_its_parent(open_page, shop):
         await page.get_by_label("Reason for").fill("on call")
         await dialog.get_by_role("button", name="Replay").click()
         await reach(parent, "completed")
+        await expect(dialog).to_be_hidden()  # its title is a heading too
         await expect(page.get_by_role("heading", level=1)).to_contain_text("No failures")
