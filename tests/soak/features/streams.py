@@ -11,9 +11,6 @@ from tests.soak.cases import feature
 from tests.soak.features.trees import double
 from tests.soak.tries import in_lease_order
 
-COMMIT_S = 2
-"""How long a commit may take on a busy machine."""
-
 
 @handler()
 async def dictate(task: Task, job: Job) -> None:
@@ -73,8 +70,8 @@ async def events(case):
         while missing:
             missing.discard((await case.call(anext, feed)).execution_id)
     except errors.EventsTrimmed:
-        # An event has the time of its decision, and may have been committed after the subscription began.
-        is_late = time.monotonic() - began > RETENTION_S - COMMIT_S
-        case.expect("events are trimmed only after the retention", is_late, True)
+        case.expect(
+            "events are trimmed only after the retention", time.monotonic() - began > RETENTION_S, True
+        )
     for run in runs:
         await case.completes(run, 0)
