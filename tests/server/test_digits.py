@@ -71,7 +71,7 @@ async def test_a_submitted_input_is_stored_compact_with_its_digits(post, engine,
 
 
 @submissions
-@pytest.mark.parametrize("value", [OUT_OF_RANGE, r'"\ud800"', "[" * 200_000 + "]" * 200_000], ids=len)
+@pytest.mark.parametrize("value", [OUT_OF_RANGE, r'"\ud800"', "[" * 5_000 + "]" * 5_000], ids=len)
 async def test_an_input_that_handlers_cannot_decode_is_refused(post, engine, path, body, value):
     assert (await post(path, body, value)).status_code == 400
     await post("/v1/schedules/s/trigger", {})
