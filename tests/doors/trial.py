@@ -112,7 +112,8 @@ class Trial:
             return
         facts = expectations.after_correction(case)
         is_outdated = expectations.is_journal_outdated(case, before["lock"], facts["lock"])
-        computes_lock = case.correction.interface == "python" and not case.correction.flaw
+        is_unchecked = case.is_encrypted and case.correction.flaw
+        computes_lock = case.correction.interface == "python" and not is_unchecked
         if is_outdated and ("lock" in case.correction.options or computes_lock):
             await self.expect_refusal("a journal of another lock", self.send_correction(original_id))
             return
