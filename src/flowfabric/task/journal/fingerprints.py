@@ -55,7 +55,7 @@ def _plain(value: Any) -> Any:
 
 def _only_plain(value: Any) -> Any:
     if (plain := _plain(value)) is None:
-        raise NotImplementedError
+        raise TypeError("not plain data")
     return plain
 
 
