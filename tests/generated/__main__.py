@@ -23,6 +23,9 @@ async def play(program, url, cache):
             return await Trial(program, cache).play(url)
     except TimeoutError:
         return [f"nothing has come of it in {STUCK_S} s"]
+    except BaseException as error:
+        error.add_note(f"with the cache {cache}, in {program}")
+        raise
 
 
 def main():

@@ -28,7 +28,7 @@ from flowfabric import FlowFabric, SyncTask, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.testing import simulate
 from tests.caches import cache_options
-from tests.generated.reference import TrivialSyncTask, TrivialTask
+from tests.generated.reference import ASYNCIO, TrivialSyncTask, TrivialTask
 
 HOUR = 3_600
 NUMBER = r"#\d+|, \d+(?=\))"
@@ -91,6 +91,7 @@ class Trial:
     async def compare_with_plain_asyncio(self):
         plain = Trial(dataclasses.replace(self.program, disturbance="nothing"))
         with plain.running(TrivialSyncTask() if self.program.is_plain else TrivialTask()) as names:
+            names["asyncio"] = ASYNCIO
             await (asyncio.to_thread(names["main"], ".") if self.program.is_plain else names["main"]("."))
         for key, expected in list(plain.values.items()):
             shown = self.values.get(key, expected)
