@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from flowfabric.server.routes import ROUTES, Route
+from flowfabric.util.json_text import DEPTH_MAX
 from tests.server.conftest import CREATION, EXECUTION, ID
 
 DEEP = 100_000
@@ -26,6 +27,7 @@ HARMFUL = {
     "no number": b'{"kind": "k", "input": NaN}',
     "infinity": b'{"kind": "k", "input": -Infinity}',
     "deep lists": b'{"kind": "k", "input": ' + b"[" * DEEP + b"]" * DEEP + b"}",
+    "lists just too deep": b'{"kind": "k", "input": ' + b"[" * DEPTH_MAX + b"]" * DEPTH_MAX + b"}",
     "deep objects": b'{"a":' * DEEP + b"1" + b"}" * DEEP,
     "an end that never comes": b"[" * DEEP,
     "half a character": b'{"kind": "\\ud800"}',

@@ -223,8 +223,10 @@ def json_error(data: bytes) -> tuple[int, str] | None:
     import msgspec
 
     from flowfabric.util.json_members import repeated_member
+    from flowfabric.util.json_text import require_shallow
 
     try:
+        require_shallow(data)
         name = repeated_member(data, msgspec.json.decode(data))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         offset = _BYTE.search(str(error))

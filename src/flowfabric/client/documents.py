@@ -14,7 +14,7 @@ from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.core.projection import project
 from flowfabric.errors import InvalidInput
-from flowfabric.util.json_text import exact_text, parse_exact
+from flowfabric.util.json_text import exact_text, parse_exact, require_shallow
 
 if TYPE_CHECKING:
     from flowfabric.contracts.runs import RunView
@@ -89,6 +89,7 @@ def given_json(value: msgspec.Raw, field: str = "input") -> msgspec.Raw | None:
             a float, which most handlers could not decode.
     """
     try:
+        require_shallow(bytes(value))
         if msgspec.json.decode(value) is None:
             return None
         return msgspec.Raw(exact_text(parse_exact(value)))

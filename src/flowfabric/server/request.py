@@ -37,7 +37,7 @@ from flowfabric.server.password_fields import without_passwords
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Problem, Refused, access_ended, refused, report
 from flowfabric.util.json_members import repeated_member, unknown_member
-from flowfabric.util.json_text import parse_exact
+from flowfabric.util.json_text import parse_exact, require_shallow
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -494,7 +494,11 @@ def _decoded(data: bytes) -> Any:
 
 
 def _require_unambiguous(data: bytes, decoded: Any) -> None:
-    """Reject JSON that other parsers may read differently: huge integers and repeated member names."""
+    """Reject JSON that other parsers may read differently: deep nesting, huge integers and repeated names."""
+    try:
+        require_shallow(data)
+    except RecursionError as error:
+        raise refused(400, "invalid JSON: Bad Request", detail=str(error)) from error
     if b"0" * (_INTEGER_DIGITS_MAX + 1) in data.translate(_DIGITS_AS_ZEROS):
         # Ignore syntax errors, because the calling function reports malformed JSON itself.
         with suppress(ValueError, RecursionError):

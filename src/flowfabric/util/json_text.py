@@ -1,4 +1,4 @@
-"""Passing users' JSON on with all its digits, and indenting it within a bound.
+"""Passing users' JSON on with all its digits, and bounding its nesting and indentation.
 
 Decoding turns ``1.10`` into ``1.1`` and rounds long decimals. Code that only carries a value from one party
 to another therefore parses it with ``parse_exact``; only a value's final reader may use floats.
@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
 
+DEPTH_MAX: Final = 1_000
+"""The deepest nesting of JSON that is given as text. Python 3.11 cannot decode more; later versions can."""
 GROWTH_MAX: Final = 8
 """The factor by which indentation may lengthen a text. Unbounded, the factor is the depth of the nesting."""
 _SHORT_CHARS: Final = 128
 """Shorter texts may grow as much as a text of this length."""
 _STRING: Final = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?', re.DOTALL)
 _BRACKET: Final = re.compile(r"([\[\]{}])")
+_STRING_BYTES: Final = re.compile(_STRING.pattern.encode(), re.DOTALL)
+_DEPTH_CHANGES: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+"""Maps each bracket to its effect on the depth, as a signed byte."""
+_NOT_BRACKETS: Final = bytes(byte for byte in range(256) if byte not in b"[{]}")
 
 _decode_exact: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
@@ -32,6 +39,18 @@ def parse_exact(data: bytes | str | msgspec.Raw) -> Any:
         ValueError, RecursionError: the data is not valid JSON.
     """
     return _decode_exact(data)
+
+
+def require_shallow(data: bytes) -> None:
+    """Check that JSON is nested at most ``DEPTH_MAX`` levels deep.
+
+    Raises:
+        RecursionError: it is nested more deeply. A decoder raises the same class at its own limit.
+    """
+    if data.count(b"[") + data.count(b"{") > DEPTH_MAX:
+        changes = _STRING_BYTES.sub(b"", data).translate(_DEPTH_CHANGES, _NOT_BRACKETS)
+        if max(accumulate(memoryview(changes).cast("b")), default=0) > DEPTH_MAX:
+            raise RecursionError(f"it is nested more than {DEPTH_MAX:,} levels deep")
 
 
 def exact_text(value: Any) -> str:

@@ -14,7 +14,7 @@ from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.server.forms.numbers import parse_number, require_unambiguous
 from flowfabric.server.forms.schemas import NULL, Limits, Schema, resolve
 from flowfabric.util.json_members import repeated_member
-from flowfabric.util.json_text import indented
+from flowfabric.util.json_text import indented, require_shallow
 
 Kind = Literal["text", "integer", "number", "decimal", "date", "boolean", "choice", "json", "hidden"]
 
@@ -278,6 +278,7 @@ def _indented(value: str) -> str:
 def _compact(text: str) -> str:
     """Validate JSON text, and return it without whitespace. Its numbers keep all their digits."""
     try:
+        require_shallow(text.encode())
         name = repeated_member(text.encode(), msgspec.json.decode(text))
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"expected JSON, with text in double quotes; {error}") from None
