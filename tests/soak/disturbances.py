@@ -119,9 +119,11 @@ async def stop_worker(deployment, draw):
 
     with holding(worker):
         worker.popen.send_signal(signal.SIGSTOP)
+        since = time.monotonic()
         await asyncio.sleep(LEASE_S + draw.random())
         has_hit = await until(is_superseded, 2 * LEASE_S)
         worker.popen.send_signal(signal.SIGCONT)
+        ledger.write("continued", stopped=since)
     return has_hit
 
 

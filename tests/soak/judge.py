@@ -8,6 +8,7 @@ from collections import Counter
 from itertools import pairwise
 from typing import NamedTuple
 
+from tests.soak.app import RETENTION_S
 from tests.soak.ledger import Entries
 from tests.soak.tries import in_lease_order
 
@@ -46,6 +47,7 @@ def judge(entries, features, disturbances, workers):
         *_check_executions(of("ran", "finished", "due")),
         *_check_ends(of("acknowledged", "outcome", "final", "finished", "still_open")),
         *_check_reports(of("compared", "error", "exited", "audited")),
+        *_check_trimming(of("trimmed", "continued")),
         *_check_cases(entries, {feature.name: feature for feature in features}),
         *_check_validity(
             of("case_began", "case_ended", "disturbed", "ran", "shared"), features, disturbances, workers
@@ -134,6 +136,18 @@ def _check_reports(entries):
         yield Violation("invalid", "", "there was no audit")
     for entry in entries.where("audited"):
         yield from (Violation("audit", "", text) for text in entry.violations)
+
+
+def _check_trimming(entries):
+    """A subscriber can lose only events that are older than the retention.
+
+    An event is dated when its commit begins. A worker that is stopped in a commit therefore adds events that
+    are as old as its stop.
+    """
+    for entry in entries.where("trimmed"):
+        stops = [one.stopped for one in entries.where("continued") if one.at >= entry.subscribed]
+        if entry.at - min([entry.subscribed, *stops]) <= RETENTION_S:
+            yield Violation("lost", entry.case, "events were trimmed before the end of their retention")
 
 
 def _check_cases(entries, features):

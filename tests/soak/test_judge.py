@@ -65,6 +65,7 @@ def kinds_in(lines, checked_as=None):
 
 
 A, B = try_of("a"), try_of("b", epoch=2)
+STOP = entry("continued", stopped=1, at=10)
 ALLOWED = {
     "a recorded step is returned again": sound(*A, ran(2), A[2]),
     "a try dies, and is repeated": sound(A[0], ran(2), *B),
@@ -72,9 +73,14 @@ ALLOWED = {
     "a stopped worker begins a step after its successor has recorded it": sound(ran(2), *B, *A[:2]),
     "a try that timed out is retried": sound(*try_of("late", retries=True)[:2], *A),
     "a fork returns the original's try": sound(*A, try_of("a", execution="fork")[2]),
+    "a subscriber lags past the retention": sound(entry("trimmed", subscribed=1, at=16.01)),
+    "a stopped worker commits an old event": sound(STOP, entry("trimmed", subscribed=3, at=16.01)),
     "a drained worker exits": sound(entry("exited", process=WORKER, how="on SIGTERM", code=0)),
 }
 PLANTED = {
+    "events are trimmed early": ("lost", sound(entry("trimmed", subscribed=1, at=15.99))),
+    "events are trimmed early in a stop": ("lost", sound(STOP, entry("trimmed", subscribed=3, at=15.99))),
+    "events are trimmed early after a stop": ("lost", sound(STOP, entry("trimmed", subscribed=11, at=25.99))),
     "an acknowledged run is gone": ("lost", changed("final", state=None)),
     "an acknowledged run was not inspected": ("lost", without("final")),
     "an end has changed": ("lost", changed("final", state="failed")),

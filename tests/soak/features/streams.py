@@ -1,15 +1,23 @@
 """Frames, notes, progress, followers and subscribers."""
 
+import asyncio
 import functools
 import secrets
 import time
+from contextlib import suppress
 
 from flowfabric import Task, errors
 from flowfabric.contracts import SummaryMode
+from flowfabric.contracts.events import Family, TailEventsArgs
 from tests.soak.app import RETENTION_S, Job, ff, handler, record, step
 from tests.soak.cases import feature
 from tests.soak.features.trees import double
 from tests.soak.tries import in_lease_order
+
+SHARE_READ_AGAIN = 0.25
+"""The share of cases that wait for the end of the retention, and so take far longer."""
+LAST_READ_S = 0.2
+"""How long before the end of its retention an event is read once more."""
 
 
 @handler()
@@ -65,13 +73,26 @@ async def events(case):
     began, feed = time.monotonic(), ff.subscribe("completion", tag=("soak.case", case.name))
     await case.call(feed.__aenter__)
     runs = [await case.submit(double, part, tags={"soak.case": case.name}) for part in range(3)]
-    missing = {run.execution_id for run in runs}
+    completions = {}
     try:
-        while missing:
-            missing.discard((await case.call(anext, feed)).execution_id)
+        while completions.keys() < {run.execution_id for run in runs}:
+            event = await case.call(anext, feed)
+            completions[event.execution_id] = event
     except errors.EventsTrimmed:
-        case.expect(
-            "events are trimmed only after the retention", time.monotonic() - began > RETENTION_S, True
-        )
+        case.record("trimmed", subscribed=began)
     for run in runs:
         await case.completes(run, 0)
+    for event in completions.values() if case.random.random() < SHARE_READ_AGAIN else ():
+        expires = event.at_ms / 1_000 + RETENTION_S
+        await asyncio.sleep(expires - LAST_READ_S - time.time())
+        is_kept = await case.call(is_in_the_log, event)
+        case.expect("an event is kept for the retention", is_kept or time.time() >= expires, True)
+
+
+async def is_in_the_log(event):
+    args = TailEventsArgs(
+        families=frozenset({Family.COMPLETION}), execution_id=event.execution_id, after="start"
+    )
+    while True:
+        with suppress(errors.EventsTrimmed):  # The start of the log has moved during the read.
+            return bool((await ff.engine.execute(args)).events)
