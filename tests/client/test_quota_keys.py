@@ -156,3 +156,33 @@ async def test_the_window_of_a_key_counts_from_the_end(ff, sim, window, later, i
     await (await ff.submit("nap", idempotency_key="k", key_window=window)).result()
     await sim.advance(later)
     assert (await ff.submit("nap", idempotency_key="k", key_window=window)).duplicate == is_found
+
+
+@pytest.mark.parametrize("key", [None, "a"])
+@pytest.mark.parametrize("limits", [[2], [0], [5, 2], [2, 5], [2, 10, 1]], ids=str)
+@pytest.mark.parametrize(("expired", "recent"), [(0, 10), (4, 6)])
+async def test_a_rate_that_is_lowered_and_restored_still_counts_its_starts(
+    ff, sim, *, key, limits, expired, recent
+):
+    started = []
+
+    @ff.handler(quota="q")
+    async def job(number: int) -> None:
+        started.append(number)
+
+    quota = await ff.create_quota("q", max_requests=10, per=3_600)
+    for count, pause in ((expired, 3_601), (recent, 1)):
+        for number in range(count):
+            await ff.submit(job, number, quota_key=key)
+        await sim.advance(pause)
+    for limit in limits:
+        await quota.change_limits(max_requests=limit)
+        await sim.advance(20)
+    await quota.remove_overrides()
+    started.clear()
+    for number in range(12):
+        await ff.submit(job, number, quota_key=key)
+    await sim.advance(600)
+    assert len(started) == 10 - recent
+    await sim.advance(2_980)
+    assert len(started) == 10

@@ -47,6 +47,10 @@ class QuotaPolicy(Record):
 
     These admissions have no entry in the ring buffer of admission times (see ``QuotaWindow``).
     """
+    cut: int = 0
+    """The number of admissions in the window that a lowered limit has removed from the ring buffer."""
+    cut_at: int = 0
+    """The time of the newest of those admissions. If the limit is raised again, all count from this time."""
     active: int = 0
     """The number of stored admissions, each of which holds a quota slot."""
     excess: int = 0

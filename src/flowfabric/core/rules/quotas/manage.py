@@ -207,12 +207,17 @@ def _record_in_window(work: Work, quota: QuotaPolicy, instant: int) -> None:
         quota.forget_at = work.now + KEY_KEPT_MS + (quota.window_ms if quota.requests_max else 0)
 
 
-def resize_window(work: Work, quota: QuotaPolicy, requests_max: int) -> None:
-    """Resize the ring buffer for a new rate limit, keeping the newest entries. ``quota`` must be editable."""
+def resize_window(work: Work, quota: QuotaPolicy, requests_max: int, window_ms: int) -> None:
+    """Resize the ring buffer for a new rate limit. ``quota`` must be an editable copy.
+
+    The newest entries are kept. The others are counted in ``cut`` if they are less than ``window_ms`` old.
+    """
     windows = _windows(work, quota)
     ring = [instant for window in windows for instant in window.instants]
-    oldest = quota.window_position % quota.requests_max if ring else 0
-    instants = (ring[oldest:] + ring[:oldest])[-requests_max:] if requests_max else []
+    known = sorted([quota.cut_at] * quota.cut + ring)
+    surplus = max(0, len(known) - requests_max)
+    cut, instants = [at for at in known[:surplus] if at + window_ms > work.now], known[surplus:]
+    quota.cut, quota.cut_at = len(cut), max(cut, default=0)
     for window in windows:
         work.remove(window)
     starts = range(0, len(instants), INSTANTS_PER_PIECE)

@@ -2,8 +2,8 @@
 
 Invariants:
 
-- Admissions made under the old limits count towards the new limits, if they are still in the ring buffer.
-  Running executions are never stopped.
+- Admissions made under the old limits count towards the new limits, if the ring buffer has them or a
+  lowered limit has cut them from it. Running executions are never stopped.
 - Each quota key in use has a copy of the limits in its own partition. The copy is updated before the key's
   next admission, and also by a duty, so that the change reaches blocked executions.
 """
@@ -255,7 +255,7 @@ def _set_limits(work: Work, quota: QuotaPolicy, window_ms: int, requests: int, c
     """
     gather_quota(work, quota)
     if requests != quota.requests_max:
-        resize_window(work, quota, requests)
+        resize_window(work, quota, requests, max(window_ms, quota.window_ms))
     quota.window_ms, quota.concurrent_max = window_ms, concurrent
     quota.excess = max(0, quota.active - concurrent) if concurrent else 0
     if quota.waiting:
