@@ -23,7 +23,7 @@ from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Lane, WorkerRegistration, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
-from flowfabric.engine.duties.loop import entries_of
+from flowfabric.engine.duties.entries import entries_of
 from flowfabric.observability.metrics import Definition, Names
 
 if TYPE_CHECKING:
@@ -252,6 +252,6 @@ async def _lags(store: Store, duties: Iterable[Duty], now: int) -> list[Sample]:
             first = await store.read_index(duty.index, duty.scope, upto=upto, limit=limit)
             entries = await entries_of(store, duty, first)
             for part in duty.parts:
-                lag_ms = max([0, *(upto - at for at, name, _ in entries if name == part.name)])
+                lag_ms = max([0, *(upto - entry.at for entry in entries if entry.name == part.name)])
                 samples.append(Sample("ff_scanner_lag_seconds", {"scanner": part.name}, lag_ms / 1_000))
     return samples

@@ -12,9 +12,9 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.core.indexes import ACTIVE, timers_of
-from flowfabric.core.records import Execution, key_for
+from flowfabric.core.indexes import ACTIVE
 from flowfabric.engine.claims.roster import LAST_TURN, delay_ms
+from flowfabric.engine.duties.entries import DueEntry, entries_of, in_batches
 from flowfabric.engine.duties.table import DUTIES, Duty
 from flowfabric.engine.duties.timers import OwnTimers
 from flowfabric.engine.notifications.topics import due_topic
@@ -24,10 +24,8 @@ from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifications.notifier import Subscription
-    from flowfabric.stores.base import Store
 
 log = logging.getLogger("flowfabric.scanners")
 
@@ -225,50 +223,26 @@ async def _sweep(engine: Engine, duty: Duty, upto: int, locked: set[str]) -> Cou
 
 
 async def _process_entries(
-    engine: Engine, parts: Iterable[Duty], entries: list[tuple[int, str, str]], upto: int, locked: set[str]
+    engine: Engine, parts: Iterable[Duty], entries: list[DueEntry], upto: int, locked: set[str]
 ) -> Counter[str]:
     """Issue a command for each due entry, and return the number of entries by duty or sub-duty name."""
     seen = Counter[str]()
     for part in parts:
-        if not (members := [member for at, name, member in entries if name == part.name and at <= upto]):
-            continue
-        seen[part.name] = len(members)
-        for command in filter(None, (part.command, part.forget)):
-            commands = [command(member) for member in members]
-            results = await (
-                part.execute(engine, commands) if part.execute else engine.execute_unrestricted(commands)
-            )
-            for member, result in zip(members.copy(), results, strict=True):
-                if isinstance(result, Exception):
-                    engine.fault_log.warn(log, f"{part.name}: {member}", result)
-                    members.remove(member)
-                if is_locked(result):
-                    locked.add(part.name)
+        for members in in_batches(one for one in entries if one.name == part.name and one.at <= upto):
+            seen[part.name] += len(members)
+            await _process_members(engine, part, members, locked)
     return seen
 
 
-async def entries_of(
-    store: Store, duty: Duty, rows: list[tuple[int, str]], cache: RecordCache | None = None
-) -> list[tuple[int, str, str]]:
-    """Convert rows of a background duty's index to (due time, duty name, index member) tuples.
-
-    If the duty has timers, each row is an execution, which yields one tuple for each of its timers. The
-    executions are loaded, except those in ``cache``.
-    """
-    if not duty.timers or not rows:
-        return [(at, duty.name, member) for at, member in rows]
-    keys = [key_for(Execution, member) for _, member in rows]
-    records = {key: entry[1] for key in keys if cache is not None and (entry := cache.recall(key))}
-    try:
-        if wanted := [key for key in keys if key not in records]:
-            records.update((key, record) for key, _, record in (await store.load(wanted)).rows)
-    except errors.StoreCorrupt as error:
-        if len(rows) > 1:
-            # Load the executions one by one, so that a corrupt record does not stop the others' timers.
-            return [entry for row in rows for entry in await entries_of(store, duty, [row])]
-        log.warning("%s: %s", duty.name, error)
-        return []
-    executions = [record for record in records.values() if isinstance(record, Execution)]
-    return sorted(
-        (at, name, execution.execution_id) for execution in executions for at, name in timers_of(execution)
-    )
+async def _process_members(engine: Engine, duty: Duty, members: list[str], locked: set[str]) -> None:
+    for command in filter(None, (duty.command, duty.forget)):
+        commands = [command(member) for member in members]
+        results = await (
+            duty.execute(engine, commands) if duty.execute else engine.execute_unrestricted(commands)
+        )
+        for member, result in zip(members.copy(), results, strict=True):
+            if isinstance(result, Exception):
+                engine.fault_log.warn(log, f"{duty.name}: {member}", result)
+                members.remove(member)
+            if is_locked(result):
+                locked.add(duty.name)

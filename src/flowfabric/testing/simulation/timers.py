@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.core import indexes
 from flowfabric.core.records import Execution, key_for
-from flowfabric.engine.duties.loop import entries_of, sweep
+from flowfabric.engine.duties.entries import entries_of
+from flowfabric.engine.duties.loop import sweep
 from flowfabric.engine.operations.lists import load_records
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ class Timers:
             # renewed.
             if first and duty.timers and running:
                 first = await read(duty.index, duty.scope, limit=len(running) + 1)
-            for at, name, member in await entries_of(self._engine.store, duty, first):
+            for at, name, member, *_ in await entries_of(self._engine.store, duty, first):
                 is_renewed = duty.index == indexes.DUE_WORKER or (name == _LEASE and member in running)
                 if not is_renewed and now_ms < at + duty.grace_ms < indexes.FOREVER:
                     upcoming.setdefault(name, at + duty.grace_ms)

@@ -1,0 +1,84 @@
+"""The due entries of a background duty's index, and the order in which they are processed."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, NamedTuple
+
+from flowfabric import errors
+from flowfabric.core.indexes import timers_of
+from flowfabric.core.records import Execution, key_for
+from flowfabric.core.rules.shared.debounce import submission_order
+from flowfabric.core.vocabulary import LockPhase
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.engine.cache import RecordCache
+    from flowfabric.engine.duties.table import Duty
+    from flowfabric.stores.base import Store
+
+log = logging.getLogger("flowfabric.scanners")
+
+
+class DueEntry(NamedTuple):
+    """A member of a duty's index, with its due time and the name of the duty or sub-duty."""
+
+    at: int
+    name: str
+    member: str
+    lock_id: str = ""
+    """The lock that the execution has yet to queue for."""
+    submitted: tuple[int, str] = (0, "")
+    """Its ``submission_order``, if there is such a lock."""
+
+
+async def entries_of(
+    store: Store, duty: Duty, rows: list[tuple[int, str]], cache: RecordCache | None = None
+) -> list[DueEntry]:
+    """Convert rows of a background duty's index to entries, in the order in which to process them.
+
+    If the duty has timers, each row is an execution, which yields one entry for each of its timers. The
+    executions are loaded, except those in ``cache``.
+    """
+    if not duty.timers or not rows:
+        return [DueEntry(at, duty.name, member) for at, member in rows]
+    keys = [key_for(Execution, member) for _, member in rows]
+    records = {key: entry[1] for key in keys if cache is not None and (entry := cache.recall(key))}
+    try:
+        if wanted := [key for key in keys if key not in records]:
+            records.update((key, record) for key, _, record in (await store.load(wanted)).rows)
+    except errors.StoreCorrupt as error:
+        if len(rows) > 1:
+            # Load the executions one by one, so that a corrupt record does not stop the others' timers.
+            return [entry for row in rows for entry in await entries_of(store, duty, [row])]
+        log.warning("%s: %s", duty.name, error)
+        return []
+    executions = [record for record in records.values() if isinstance(record, Execution)]
+    entries = [
+        _timer_entry(execution, at, name) for execution in executions for at, name in timers_of(execution)
+    ]
+    return sorted(entries, key=lambda entry: (entry.at, entry.name, entry.submitted, entry.member))
+
+
+def _timer_entry(execution: Execution, at: int, name: str) -> DueEntry:
+    if execution.lock is None or execution.lock.phase is not LockPhase.NEW:
+        return DueEntry(at, name, execution.execution_id)
+    submitted = submission_order(execution.created_at, execution.execution_id)
+    return DueEntry(at, name, execution.execution_id, execution.lock_id, submitted)
+
+
+def in_batches(entries: Iterable[DueEntry]) -> list[list[str]]:
+    """Return the entries' members in batches, so that the first execution of each lock asks for it first.
+
+    The commands of one batch reach a lock in any order if their partitions differ. A lock sorts its waiters,
+    but grants itself at once if it is free.
+    """
+    first: list[str] = []
+    later: list[str] = []
+    lock_ids = set()
+    for entry in entries:
+        (later if entry.lock_id in lock_ids else first).append(entry.member)
+        if entry.lock_id:
+            lock_ids.add(entry.lock_id)
+    return [batch for batch in (first, later) if batch]
