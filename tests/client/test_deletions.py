@@ -1,16 +1,26 @@
 """Deleting runs and flows on request."""
 
 import asyncio
+import itertools
 import logging
 import math
+import uuid
 
 import pytest
 
 from flowfabric import Failure, Flow, FlowFabric, Task, errors
 from flowfabric.audit import audit
 from flowfabric.codec import Offload
-from flowfabric.contracts import DeleteExecutionArgs, DeleteFlowArgs, TailEventsArgs
+from flowfabric.contracts import (
+    AddExecutionToFlowArgs,
+    CreateFlowArgs,
+    DeleteExecutionArgs,
+    DeleteFlowArgs,
+    TailEventsArgs,
+)
+from flowfabric.contracts.ids import partition_of
 from flowfabric.core.events import Family
+from flowfabric.core.records import flow_identity
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.engine.operations import bulk, deletions
 from flowfabric.testing.dump import dump
@@ -281,3 +291,37 @@ async def test_an_open_submitter_does_not_prevent_a_deletion_and_keeps_a_result_
     assert await ff.runs(tags={"person": "1"}).delete("erasure request") == 2
     await run.signal("go")
     assert await run.result() == ["read", "gone"]
+
+
+async def join_a_flow(ff, execution_id):
+    """Add an execution to a new flow in its partition, as a control-plane client may."""
+    ids = (str(uuid.UUID(int=number)) for number in itertools.count())
+    flow_id = next(one for one in ids if partition_of(flow_identity(one)) == partition_of(execution_id))
+    await ff.engine.execute(CreateFlowArgs(flow_id=flow_id, flow_kind="dag", namespace=ff.namespace))
+    await ff.engine.execute(AddExecutionToFlowArgs(flow_id=flow_id, execution_id=execution_id))
+    return flow_id
+
+
+async def test_a_run_that_joins_a_flow_after_the_check_is_not_deleted(ff, sim, monkeypatch):
+    run, check = await ff.submit("echo", MARKER), deletions._require_deletable
+
+    async def check_and_join(*arguments):
+        size = await check(*arguments)
+        await join_a_flow(ff, run.execution_id)
+        return size
+
+    await run.result()
+    monkeypatch.setattr(deletions, "_require_deletable", check_and_join)
+    with pytest.raises(errors.ExecutionNotEligible, match="Delete the flow"):
+        await run.delete()
+    assert await run.result() == MARKER
+
+
+async def test_a_run_whose_child_is_in_a_flow_is_not_deleted(ff, sim):
+    run = await ff.submit("part", {"text": MARKER, "depth": 1})
+    await run.result()
+    [child] = [one async for one in ff.runs() if one.execution_id != run.execution_id]
+    flow_id = await join_a_flow(ff, child.execution_id)
+    with pytest.raises(errors.ExecutionNotEligible, match=flow_id):
+        await run.delete()
+    assert await run.result() == MARKER

@@ -39,6 +39,7 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
     """Mark a finished execution as deleted, unless it is marked already. Return whether it exists.
 
     Raises:
+        ExecutionNotEligible: the execution is a member of a flow that is not being removed.
         ExecutionNotTerminal: the execution or its failure hook has not ended.
     """
     execution = work.read(Execution, args.execution_id)
@@ -46,6 +47,9 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
         return False
     if execution.is_deleted:
         return True
+    flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
+    if flow is not None and flow.removing_since is None:
+        raise in_flow(execution)
     if not is_terminal(execution):
         raise not_ended(execution)
     if has_open_hook(work, execution):
@@ -117,6 +121,15 @@ def not_ended(execution: Execution, role: str = "") -> errors.ExecutionNotTermin
         f"{named} is {public_state(execution)}. Wait for it to end or cancel it, and delete again.",
         execution_id=execution.execution_id,
         lifecycle_phase=execution.phase,
+    )
+
+
+def in_flow(execution: Execution) -> errors.ExecutionNotEligible:
+    """Build the refusal of a deletion that would leave a flow without one of its members."""
+    return errors.ExecutionNotEligible(
+        f"{execution.execution_id} is a member of the flow {execution.flow_id}. Delete the flow instead.",
+        execution_id=execution.execution_id,
+        flow_id=execution.flow_id,
     )
 
 

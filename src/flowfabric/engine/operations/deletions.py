@@ -22,7 +22,7 @@ from flowfabric.core.commands import (
 )
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, Flow, flow_identity
-from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, not_ended, request_mark
+from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, in_flow, not_ended, request_mark
 from flowfabric.core.rules.retention import KEPT, is_child_of
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import (
@@ -144,11 +144,7 @@ async def _require_deletable(
     if execution.is_deleted:
         return 1
     if execution.flow_id is not None:
-        raise errors.ExecutionNotEligible(
-            f"{execution_id} is a member of the flow {execution.flow_id}. Delete the flow instead.",
-            execution_id=execution_id,
-            flow_id=execution.flow_id,
-        )
+        raise in_flow(execution)
     parents = await load_executions(engine, [execution.parent_id], None) if execution.parent_id else []
     if parents and is_child_of(execution, parents[0]):
         raise errors.ExecutionNotEligible(
@@ -160,11 +156,13 @@ async def _require_deletable(
 
 
 async def _require_ended(engine: Context, roots: Sequence[Execution], role: str) -> int:
-    """Count the members of trees, and raise if one of them, or a reader of them, is open."""
+    """Count the members of trees, and raise if one is open, has an open reader or is in another flow."""
     count = 0
     for root in roots:
         async for member in walk_tree(engine, root):
             count += 1
+            if member.flow_id not in (None, root.flow_id):
+                raise in_flow(member)
             if not is_terminal(member):
                 owner_id = member.parent_id or member.hook_of
                 raise not_ended(member, role if member is root else f"which belongs to {owner_id}")
@@ -223,11 +221,11 @@ async def _finish_flow(engine: Context, identity: str, envelope: Envelope) -> bo
 async def _mark_and_finish(engine: Context, ids: Sequence[str], envelope: Envelope) -> bool:
     """Delete the dependants of a marked record, and return whether they are gone.
 
-    A dependant that was replayed since the check is left for a later try, after it has ended.
+    A dependant that was replayed or has joined a flow since the check is left for a later try.
     """
     results = await engine.decide([(BeginDeletionArgs(execution_id=member), envelope) for member in ids])
     for result in results:
-        if not isinstance(result, errors.ExecutionNotTerminal):
+        if not isinstance(result, (errors.ExecutionNotTerminal, errors.ExecutionNotEligible)):
             unwrap(result)
     return await _finish(engine, ids, envelope)
 
