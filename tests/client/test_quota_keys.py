@@ -186,3 +186,40 @@ async def test_a_rate_that_is_lowered_and_restored_still_counts_its_starts(
     assert len(started) == 10 - recent
     await sim.advance(2_980)
     assert len(started) == 10
+
+
+@pytest.fixture
+def starts(ff, sim):
+    """Submit runs under the quota ``q``, and return how many runs start within three minutes."""
+    started = []
+
+    @ff.handler(quota="q")
+    async def job(number: int) -> None:
+        started.append(number)
+
+    async def starts(count, key=None):
+        started.clear()
+        for number in range(count):
+            await ff.submit("job", number, quota_key=key)
+        await sim.advance(180)
+        return len(started)
+
+    return starts
+
+
+async def test_a_key_keeps_its_window_while_its_rate_is_lifted(ff, starts):
+    quota = await ff.create_quota("q", max_requests=10, per=3_600)
+    assert await starts(10, "a") == 10
+    await quota.change_limits(max_requests=0)
+    assert await starts(1, "a") == 1
+    await quota.remove_overrides()
+    assert await starts(5, "a") == 0
+
+
+async def test_a_lowered_rate_keeps_the_starts_since_the_clock_was_set_back(ff, sim, starts):
+    quota = await ff.create_quota("q", max_requests=10, per=3_600)
+    await starts(10)
+    sim._clock.now_ms -= 86_400_000
+    assert await starts(5) == 5
+    await quota.change_limits(max_requests=5)
+    assert await starts(5) == 0

@@ -204,7 +204,9 @@ def _record_in_window(work: Work, quota: QuotaPolicy, instant: int) -> None:
         window.instants = (*window.instants[:offset], instant, *window.instants[offset + 1 :])
     quota.admitted += 1
     if quota.copy_of:
-        quota.forget_at = work.now + KEY_KEPT_MS + (quota.window_ms if quota.requests_max else 0)
+        counts_until = work.now + quota.window_ms if quota.requests_max else work.now
+        # A limit that was lifted may return while the admissions that it has cut still count.
+        quota.forget_at = max(counts_until, quota.cut_at + quota.window_ms) + KEY_KEPT_MS
 
 
 def resize_window(work: Work, quota: QuotaPolicy, requests_max: int, window_ms: int) -> None:
@@ -214,9 +216,10 @@ def resize_window(work: Work, quota: QuotaPolicy, requests_max: int, window_ms: 
     """
     windows = _windows(work, quota)
     ring = [instant for window in windows for instant in window.instants]
-    known = sorted([quota.cut_at] * quota.cut + ring)
+    oldest = quota.window_position % quota.requests_max if ring else 0
+    known = [quota.cut_at] * quota.cut + ring[oldest:] + ring[:oldest]
     surplus = max(0, len(known) - requests_max)
-    cut, instants = [at for at in known[:surplus] if at + window_ms > work.now], known[surplus:]
+    cut, instants = [at for at in known[:surplus] if 0 <= work.now - at < window_ms], known[surplus:]
     quota.cut, quota.cut_at = len(cut), max(cut, default=0)
     for window in windows:
         work.remove(window)
