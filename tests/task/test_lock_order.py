@@ -1,8 +1,12 @@
 """Runs that become due together get a free lock in their order, whatever their partitions."""
 
+import asyncio
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
-from flowfabric import Debounce, Task
+from flowfabric import Debounce, FlowFabric, Task
+from flowfabric.contracts import PauseExecutionArgs
 from tests.simulations import everywhere
 
 PARTITIONS = [200, 7, 105, 64, 130, 1, 255, 33]
@@ -46,3 +50,39 @@ async def test_children_behind_a_debounced_run_take_its_freed_lock_in_order(ff, 
         await (await ff.submit(edit, version)).result()
     await sim.advance(200)
     assert seen == list(range(13))
+
+
+@everywhere
+async def test_a_paused_run_does_not_let_the_others_change_places(ff, sim):
+    seen, runs = [], []
+
+    @ff.handler(lock="doc")
+    async def index(version: int) -> None:
+        seen.append(version)
+
+    for version, partition in enumerate([*PARTITIONS, None]):
+        chosen = partition and f"{{fp:{partition}}}:00000000-0000-4000-9000-00000000000a"
+        runs.append(await ff.submit(index, version, delay=600, execution_id=chosen))
+        await sim.advance(1)
+    await ff.engine.execute(PauseExecutionArgs(execution_id=runs[0].execution_id))
+    await sim.outage(1_000)
+    await sim.settle()
+    assert seen == list(range(1, len(runs)))
+
+
+@pytest.mark.realtime
+async def test_a_timer_that_the_engine_remembers_does_not_overtake_an_older_one(monkeypatch):
+    monkeypatch.setattr("flowfabric.engine.duties.timers.NEAR_MS", 300)
+    ff, seen = FlowFabric("memory://"), []
+
+    @ff.handler(lock="doc")
+    async def index(version: int) -> None:
+        seen.append(version)
+
+    async with ff, ff.worker():
+        due = datetime.now(UTC) + timedelta(seconds=0.5)
+        older = await ff.submit(index, 0, delay=due)
+        await asyncio.sleep(0.25)
+        newer = await ff.submit(index, 1, delay=due)
+        await asyncio.gather(older.result(), newer.result())
+    assert seen == [0, 1]

@@ -133,7 +133,7 @@ class LockWaiter(Record):
     ticket: str
     due_since: int
     input_order: tuple[int, str] = (0, "")
-    """The order among the runs whose delays ended together, or that queue behind a debounced run."""
+    """The order among the runs that became due together because they queue behind a debounced run."""
     previous: str = ""
     next: str = ""
 

@@ -39,7 +39,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.delay import yield_lease
 from flowfabric.core.rules.rollback.compensations import fail_without_retry
-from flowfabric.core.rules.shared.debounce import queue_behind_debounced, submission_order
+from flowfabric.core.rules.shared.debounce import queue_behind_debounced
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor, request_after
 from flowfabric.core.rules.shared.transitions import mark_transition, remove_blocker
@@ -165,8 +165,6 @@ def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int
     waiter = LockWaiter(namespace=lock.namespace, lock_id=lock.identity, ticket=ticket, due_since=due_since)
     if (use := execution.overlap) is not None and use.earlier_ids:
         waiter.input_order = use.input_order
-    elif execution.lock.due_since not in (None, execution.created_at):  # Its delay has ended.
-        waiter.input_order = submission_order(execution.created_at, execution.execution_id)
     for _ in range(OVERTAKEN_MAX):
         if before is None or before.due_since < due_since:
             break

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from flowfabric import errors
+from flowfabric.contracts.ids import partition_of
 from flowfabric.core.indexes import timers_of
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.shared.debounce import submission_order
@@ -69,16 +71,19 @@ def _timer_entry(execution: Execution, at: int, name: str) -> DueEntry:
 
 
 def in_batches(entries: Iterable[DueEntry]) -> list[list[str]]:
-    """Return the entries' members in batches, so that the first execution of each lock asks for it first.
+    """Return the entries' members in batches, so that executions ask for a lock in the entries' order.
 
-    The commands of one batch reach a lock in any order if their partitions differ. A lock sorts its waiters,
-    but grants itself at once if it is free.
+    The commands of one batch reach a lock in any order if their partitions differ. So an execution goes into
+    the batch after that of its lock's previous execution, unless the two share a partition.
     """
-    first: list[str] = []
-    later: list[str] = []
-    lock_ids = set()
+    batches: defaultdict[int, list[str]] = defaultdict(list)
+    previous: dict[str, tuple[int, int]] = {}
     for entry in entries:
-        (later if entry.lock_id in lock_ids else first).append(entry.member)
+        number = 0
         if entry.lock_id:
-            lock_ids.add(entry.lock_id)
-    return [batch for batch in (first, later) if batch]
+            partition = partition_of(entry.member)
+            number, previous_partition = previous.get(entry.lock_id, (0, partition))
+            number += partition != previous_partition
+            previous[entry.lock_id] = number, partition
+        batches[number].append(entry.member)
+    return list(batches.values())

@@ -152,7 +152,11 @@ class DutyRunner:
         if not (rows := timers.pop_due(now, duty.page)):
             return timers.first_at - now
         entries = await entries_of(engine.store, duty, rows, engine.cache)
-        seen = await _process_entries(engine, duty.parts, entries, now, set())
+        if any(entry.lock_id for entry in entries):
+            # Only the index knows the executions that are due for the same lock, and come first.
+            seen = await _sweep(engine, duty, now, set())
+        else:
+            seen = await _process_entries(engine, duty.parts, entries, now, set())
         if engine.observer is not None:
             for name, count in seen.items():
                 engine.observer.swept(name, count, time.perf_counter() - began)
