@@ -325,3 +325,25 @@ async def test_a_run_whose_child_is_in_a_flow_is_not_deleted(ff, sim):
     with pytest.raises(errors.ExecutionNotEligible, match=flow_id):
         await run.delete()
     assert await run.result() == MARKER
+
+
+async def test_a_deletion_reports_a_child_that_joins_a_flow_after_the_check(ff, sim, monkeypatch):
+    run, check, flow_ids = (
+        await ff.submit("part", {"text": MARKER, "depth": 1}),
+        deletions._require_deletable,
+        [],
+    )
+    await run.result()
+    [child] = [one async for one in ff.runs() if one.execution_id != run.execution_id]
+
+    async def check_and_join(*arguments):
+        size = await check(*arguments)
+        flow_ids.append(await join_a_flow(ff, child.execution_id))
+        return size
+
+    monkeypatch.setattr(deletions, "_require_deletable", check_and_join)
+    with pytest.raises(errors.ExecutionNotEligible, match="Delete the flow"):
+        await run.delete()
+    await ff.engine.execute(DeleteFlowArgs(flow_id=flow_ids[0]))
+    await sim.advance(120)
+    assert await traces(sim) == []

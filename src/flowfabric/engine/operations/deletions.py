@@ -90,7 +90,9 @@ async def delete_executions(
         ]
         begun = zip(allowed, await engine.decide(beginnings), strict=True)
         results |= {execution_id: result for execution_id, result in begun if isinstance(result, Exception)}
-        await _finish(engine, list(allowed), envelope)
+        if not await _finish(engine, list(allowed), envelope):
+            for root in await load_all(engine.store, Execution, list(allowed)):
+                results[root.execution_id] = await _kept_by_flow(engine, root) or results[root.execution_id]
     return [results[execution_id] for execution_id in ids]
 
 
@@ -115,7 +117,10 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
     if not args.dry_run:
         beginning = BeginFlowDeletionArgs(flow_id=args.flow_id, reason=args.reason, tree_size=count)
         await decide_one(engine, beginning, envelope)
-        await _finish_flow(engine, flow.identity, envelope)
+        if not await _finish_flow(engine, flow.identity, envelope):
+            async for ids in _member_pages(engine, flow):
+                for member in await load_all(engine.store, Execution, ids):
+                    unwrap(await _kept_by_flow(engine, member))
         if flow.is_deleted:
             count = await _deleted_before(engine, envelope, flow_id=args.flow_id) or count
     return ExecutionsDeleted(executions=count)
@@ -170,6 +175,17 @@ async def _require_ended(engine: Context, roots: Sequence[Execution], role: str)
                 if not is_terminal(reader):
                     raise not_ended(reader, f"which still reads from {member.execution_id}")
     return count
+
+
+async def _kept_by_flow(engine: Context, execution: Execution) -> errors.ExecutionNotEligible | None:
+    """Return the refusal for a dependant that has joined a flow since the check, if there is one."""
+    async for page in dependant_pages(engine, execution):
+        for dependant in page:
+            if dependant.flow_id is not None and not dependant.is_deleted:
+                return in_flow(dependant)
+            if refusal := await _kept_by_flow(engine, dependant):
+                return refusal
+    return None
 
 
 def _require_erasable_events(engine: Context) -> None:
