@@ -52,7 +52,7 @@ def test_every_interface_refuses_deep_json_that_this_python_could_decode():
     sys.setrecursionlimit(limit + DEPTH_MAX)
     try:
         assert msgspec.json.decode(text)
-        assert "1,000 levels" in json_error(text.encode())[1]
+        assert json_error(text.encode()) == (0, "is nested too deeply")
         with pytest.raises(InvalidInput, match="1,000 levels"):
             given_json(msgspec.Raw(text))
         with pytest.raises(InvalidInput, match="1,000 levels"):

@@ -205,6 +205,7 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
         advice = (
             "Write text in double quotes, as in '\"text\"'." if line else "Rename or remove the duplicate."
         )
+        advice = "Flatten the value." if problem == _TOO_DEEP else advice
         raise UsageError(f"{label}{location} {problem}. {advice}")
     return data
 
@@ -228,12 +229,15 @@ def json_error(data: bytes) -> tuple[int, str] | None:
     try:
         require_shallow(data)
         name = repeated_member(data, msgspec.json.decode(data))
-    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+    except RecursionError:
+        return 0, _TOO_DEEP
+    except (msgspec.DecodeError, UnicodeError) as error:
         offset = _BYTE.search(str(error))
         return data.count(b"\n", 0, int(offset[1]) if offset else len(data)) + 1, f"is not JSON: {error}"
     return None if name is None else (0, f"has the name {name[:64]!r} twice in one object")
 
 
+_TOO_DEEP: Final = "is nested too deeply"
 _BYTE: Final = re.compile(r"\(byte (\d+)\)")
 
 
