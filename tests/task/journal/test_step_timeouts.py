@@ -1,6 +1,7 @@
 """A step's timeout keeps running while its function waits."""
 
 import asyncio
+import time
 from datetime import timedelta
 
 import pytest
@@ -53,6 +54,16 @@ async def test_a_sync_step_times_out_too(ff, sim):
     def order(task: SyncTask):
         with pytest.raises(TimeoutError, match="its timeout"):
             task.with_options(timeout=HOUR).step("work", lambda: task.wait_for_signal("paid"))
+
+    await (await ff.submit(order)).result()
+
+
+async def test_a_simulation_waits_for_the_code_after_a_timed_out_wait(ff, sim):
+    @ff.handler
+    def order(task: SyncTask):
+        with pytest.raises(TimeoutError, match="its timeout"):
+            task.with_options(timeout=HOUR).step("work", lambda: task.wait_for_signal("paid"))
+        time.sleep(0.2)
 
     await (await ff.submit(order)).result()
 

@@ -60,12 +60,22 @@ class StayingHandlers:
 
         A handler that waits for other executions may be busy for as long as they need the clock to move.
         """
-        return any(
+        return self._has_left_its_waits() or any(
             runtime.run.state_of(task) not in BLOCKED
             for runtime, waits in self._waiting()
             if not (runtime.run.awaiting_others or any(w.execution_id or w.group is not None for w in waits))
             for task in runtime.run._tasks()
         )
+
+    def _has_left_its_waits(self) -> bool:
+        """Return whether a handler runs on after its last wait. It takes its slot back at its next call."""
+        for run in self._worker.runs():
+            runtime: Runtime | None = run.run_calls and run.run_calls._runtime
+            if runtime and run.has_lent and not (run.awaiting_others or runtime.waits.pending()):
+                is_plain = isinstance(run.caller, int)
+                if is_plain or any(run.state_of(task) not in BLOCKED for task in run._tasks()):
+                    return True
+        return False
 
     def _timeouts(self, now_ms: int) -> Iterator[tuple[int, Gate, Timer]]:
         """Yield the timeouts of blocked tasks with their deadlines. A new one was set at the present time."""
