@@ -10,6 +10,7 @@ import httpx
 import pytest
 
 from flowfabric import Every, Fatal, FixedBackoff, FlowFabric, RunFailed, SyncTask, Task, sync
+from flowfabric.audit import audit
 from flowfabric.codec import Undecodable
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ReplayNotAllowed
 from flowfabric.server import ServerOptions, Service, make_app
@@ -517,6 +518,7 @@ async def test_a_fork_with_a_new_input_never_overwrites_a_newer_state(ff, sim):
     with pytest.raises(RunFailed, match="changed while it waited"):
         await fork.result()
     assert await ff.state("a") == 20
+    assert (await audit(sim.engine)).violations == ()
 
 
 def payment(ff, ledger, ship):

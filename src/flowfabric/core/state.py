@@ -242,7 +242,8 @@ SITUATIONS: Final[dict[Situation, AllowedDimensions]] = {
     Situation.LEASE_REVOKED: _active(_INTERRUPTED, OwnershipState.LEASE_REVOKED),
     Situation.SUSPENDED: AllowedDimensions(LifecyclePhase.SUSPENDED, _INTERRUPTED),
     Situation.COMPLETED: _terminal(_ENDED, outcome=TerminalOutcome.SUCCESS),
-    Situation.FAILED: _terminal(_ENDED, outcome=TerminalOutcome.FAILED),
+    # A fork or a replay fails before its attempt if its lock's state has changed while it waited.
+    Situation.FAILED: _terminal(_ENDED_OR_NEVER_RUN, outcome=TerminalOutcome.FAILED),
     Situation.CANCELLED: _terminal(_ENDED_OR_NEVER_RUN, outcome=TerminalOutcome.CANCELLED),
     Situation.EXPIRED: _terminal(_ENDED_OR_NEVER_RUN, outcome=TerminalOutcome.EXPIRED),
     Situation.SKIPPED: _terminal(_ENDED | {AttemptState.NONE}, outcome=TerminalOutcome.SKIPPED),
@@ -265,7 +266,13 @@ _LEASE_LOST: Final = (Situation.LEASE_EXPIRED, Situation.LEASE_REVOKED)
 TRANSITIONS: Final[dict[Situation, tuple[Situation, ...]]] = {
     Situation.ELIGIBLE: (Situation.RUNNING, Situation.BLOCKED, Situation.SKIPPED, *_ENDINGS),
     Situation.DELAYED: (Situation.ELIGIBLE, Situation.BLOCKED, Situation.SKIPPED, *_ENDINGS),
-    Situation.BLOCKED: (Situation.ELIGIBLE, Situation.DELAYED, Situation.SKIPPED, *_ENDINGS),
+    Situation.BLOCKED: (
+        Situation.ELIGIBLE,
+        Situation.DELAYED,
+        Situation.FAILED,
+        Situation.SKIPPED,
+        *_ENDINGS,
+    ),
     Situation.RUNNING: (*_HOLDER_TARGETS, *_LEASE_LOST),
     Situation.LEASE_EXPIRED: (Situation.RUNNING, *_HOLDER_TARGETS),
     Situation.LEASE_REVOKED: (
