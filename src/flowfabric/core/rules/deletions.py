@@ -47,11 +47,11 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
         return False
     if execution.is_deleted:
         return True
+    if not is_terminal(execution):
+        raise not_ended(execution)
     flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
     if flow is not None and flow.removing_since is None:
         raise in_flow(execution)
-    if not is_terminal(execution):
-        raise not_ended(execution)
     if has_open_hook(work, execution):
         raise errors.ExecutionNotTerminal(
             f"The failure hook of {args.execution_id} has not ended. Wait for it or cancel it first.",
