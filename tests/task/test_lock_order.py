@@ -33,11 +33,14 @@ async def test_delayed_runs_take_a_free_lock_in_order_after_an_outage(ff, sim, g
 
 
 @everywhere
-async def test_children_behind_a_debounced_run_take_its_freed_lock_in_order(ff, sim):
+@pytest.mark.parametrize("is_held", [False, True])
+async def test_children_behind_a_debounced_run_take_its_lock_in_order(ff, sim, is_held):
     seen = []
 
     @ff.handler(lock="doc", overlap=Debounce(30))
-    async def index(version: int) -> None:
+    async def index(task: Task, version: int) -> None:
+        if is_held:
+            await task.sleep(1)
         seen.append(version)
 
     @ff.handler

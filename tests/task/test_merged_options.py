@@ -369,28 +369,6 @@ async def test_a_detached_child_queues_behind_a_debounced_run(ff, sim):
     assert saved == [1, 2, 3]
 
 
-@everywhere
-async def test_children_that_queue_behind_a_debounced_run_keep_their_order(ff, simulating):
-    saved = []
-
-    @ff.handler(lock="document", overlap=Debounce(30))
-    async def save(task: Task, version: int) -> None:
-        await task.sleep(1)
-        saved.append(version)
-
-    @ff.handler
-    async def edit(task: Task, version: int) -> None:
-        await task.submit(save, version, overlap="queue", detach=True)
-
-    async with simulating(ff) as sim:
-        await ff.submit(save, 0)
-        for version in range(1, 9):
-            await sim.advance(1)
-            await (await ff.submit(edit, version)).result()
-        await sim.advance(60)
-    assert saved == list(range(9))
-
-
 async def test_a_later_submission_does_not_overtake_the_replay_of_a_debounced_run(ff, sim):
     save, saved = saving(ff)
     run = await ff.submit(save, 1)
