@@ -302,6 +302,7 @@ async def join_a_flow(ff, execution_id):
     return flow_id
 
 
+@everywhere
 async def test_a_run_that_joins_a_flow_after_the_check_is_not_deleted(ff, sim, monkeypatch):
     run, check = await ff.submit("echo", MARKER), deletions._require_deletable
 
@@ -317,6 +318,7 @@ async def test_a_run_that_joins_a_flow_after_the_check_is_not_deleted(ff, sim, m
     assert await run.result() == MARKER
 
 
+@everywhere
 async def test_a_run_whose_child_is_in_a_flow_is_not_deleted(ff, sim):
     run = await ff.submit("part", {"text": MARKER, "depth": 1})
     await run.result()
@@ -327,6 +329,7 @@ async def test_a_run_whose_child_is_in_a_flow_is_not_deleted(ff, sim):
     assert await run.result() == MARKER
 
 
+@everywhere
 async def test_a_deletion_reports_a_child_that_joins_a_flow_after_the_check(ff, sim, monkeypatch):
     run, check, flow_ids = (
         await ff.submit("part", {"text": MARKER, "depth": 1}),

@@ -207,6 +207,7 @@ def starts(ff, sim):
     return starts
 
 
+@everywhere
 async def test_a_key_keeps_its_window_while_its_rate_is_lifted(ff, starts):
     quota = await ff.create_quota("q", max_requests=10, per=3_600)
     assert await starts(10, "a") == 10
