@@ -5,9 +5,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from flowfabric import Debounce, FlowFabric, Task
+from flowfabric import Debounce, FlowFabric, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
-from tests.simulations import everywhere
+from flowfabric.core.records import Execution, key_for
+from tests.simulations import START, everywhere
 
 PARTITIONS = [200, 7, 105, 64, 130, 1, 255, 33]
 
@@ -70,6 +71,33 @@ async def test_a_paused_run_does_not_let_the_others_change_places(ff, sim):
     await ff.engine.execute(PauseExecutionArgs(execution_id=runs[0].execution_id))
     await sim.outage(1_000)
     await sim.settle()
+    assert seen == list(range(1, len(runs)))
+
+
+async def test_a_corrupt_record_does_not_let_the_others_change_places(ff, sim, monkeypatch):
+    seen, runs = [], []
+
+    @ff.handler(lock="doc")
+    async def index(version: int) -> None:
+        seen.append(version)
+
+    for version, partition in enumerate(PARTITIONS):
+        chosen = f"{{fp:{partition}}}:00000000-0000-4000-9000-00000000000a"
+        runs.append(
+            await ff.submit(index, version, delay=START + timedelta(seconds=600), execution_id=chosen)
+        )
+        await sim.advance(1)
+    load, corrupt = ff.engine.store.load, key_for(Execution, runs[0].execution_id)
+
+    async def damaged_load(keys, *args, **options):
+        if corrupt in keys:
+            raise errors.StoreCorrupt(record=corrupt)
+        return await load(keys, *args, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ff.engine.store, "load", damaged_load)
+        await sim.outage(1_000)
+        await sim.settle()
     assert seen == list(range(1, len(runs)))
 
 

@@ -53,13 +53,16 @@ async def entries_of(
     except errors.StoreCorrupt as error:
         if len(rows) > 1:
             # Load the executions one by one, so that a corrupt record does not stop the others' timers.
-            return [entry for row in rows for entry in await entries_of(store, duty, [row])]
+            return _in_order([entry for row in rows for entry in await entries_of(store, duty, [row])])
         log.warning("%s: %s", duty.name, error)
         return []
     executions = [record for record in records.values() if isinstance(record, Execution)]
-    entries = [
+    return _in_order(
         _timer_entry(execution, at, name) for execution in executions for at, name in timers_of(execution)
-    ]
+    )
+
+
+def _in_order(entries: Iterable[DueEntry]) -> list[DueEntry]:
     return sorted(entries, key=lambda entry: (entry.at, entry.name, entry.submitted, entry.member))
 
 
