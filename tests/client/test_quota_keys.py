@@ -217,6 +217,18 @@ async def test_a_key_keeps_its_window_while_its_rate_is_lifted(ff, starts):
     assert await starts(5, "a") == 0
 
 
+@everywhere
+@pytest.mark.parametrize("key", [None, "a"])
+async def test_an_overridden_rate_that_is_removed_and_set_again_keeps_its_starts(ff, starts, key):
+    quota = await ff.create_quota("q", max_concurrent=50)
+    await quota.change_limits(max_requests=10, per=3_600)
+    assert await starts(10, key) == 10
+    await quota.remove_overrides()
+    assert await starts(1, key) == 1
+    await quota.change_limits(max_requests=10, per=3_600)
+    assert await starts(5, key) == 0
+
+
 async def test_a_lowered_rate_keeps_the_starts_since_the_clock_was_set_back(ff, sim, starts):
     quota = await ff.create_quota("q", max_requests=10, per=3_600)
     await starts(10)

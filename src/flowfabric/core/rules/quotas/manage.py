@@ -205,8 +205,8 @@ def _record_in_window(work: Work, quota: QuotaPolicy, instant: int) -> None:
     quota.admitted += 1
     if quota.copy_of:
         counts_until = work.now + quota.window_ms if quota.requests_max else work.now
-        # A limit that was lifted may return while the admissions that it has cut still count.
-        quota.forget_at = max(counts_until, quota.cut_at + quota.window_ms) + KEY_KEPT_MS
+        # Never move the time back: a rate that was lifted may return while its admissions still count.
+        quota.forget_at = max(quota.forget_at or 0, counts_until + KEY_KEPT_MS)
 
 
 def resize_window(work: Work, quota: QuotaPolicy, requests_max: int, window_ms: int) -> None:
