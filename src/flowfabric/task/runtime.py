@@ -119,13 +119,18 @@ class Runtime:
     @Part
     def sources(self) -> Sources:
         """The places from which the handler gets the values that it binds to compensations."""
+        return self._current_sources()
+
+    def _current_sources(self) -> Sources:
         return Sources(self.run.function, self.arguments, self.dependencies)
 
     @Part
     def journal(self) -> Journal:
         """The journal. Building it opens the handler's gate, so the first asyncio timer builds it too."""
         entries, self._entries = self._entries, ()
-        return Journal(self.leased, entries, self.run, self.root, self._deployment)
+        return Journal(
+            self.leased, entries, self.run, self.root, self._deployment, sources=self._current_sources
+        )
 
     @Part
     def waits(self) -> Waits:

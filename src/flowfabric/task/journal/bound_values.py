@@ -39,7 +39,7 @@ from flowfabric.codec.json_form import fields_of
 from flowfabric.handlers import BoundCall
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 _SCALARS: Final = (
     str,
@@ -74,11 +74,16 @@ class Sources:
     def __init__(self, handler: Any, arguments: Mapping[str, Any], dependencies: Mapping[str, Any]) -> None:
         self._handler, self._arguments, self._dependencies = handler, arguments, dependencies
 
+    @property
+    def function(self) -> Any:
+        """The handler function, without its decorators."""
+        return unwrap(getattr(self._handler, "func", self._handler))
+
     def shared(self) -> dict[str, Any]:
         """Return the values that exist outside the run, by name."""
-        function: Any = unwrap(getattr(self._handler, "func", self._handler))
+        function = self.function
         own = {"self": getattr(function, "__self__", None)}
-        return {**getattr(function, "__globals__", {}), **_closure_of(function), **own, **self._dependencies}
+        return {**getattr(function, "__globals__", {}), **closure_of(function), **own, **self._dependencies}
 
     @functools.cached_property
     def input_parts(self) -> dict[int, Any]:
@@ -98,7 +103,7 @@ class Sources:
             elif isinstance(value, _SEQUENCES + _SETS):
                 pending += value
             elif not isinstance(value, (*_SCALARS, *_TIMES, type, ModuleType)):
-                pending += (_fields(value) or _attributes(value)).values()
+                pending += (record_fields(value) or attributes_of(value)).values()
         return parts
 
 
@@ -151,8 +156,8 @@ class _Writer:
         if isinstance(value, (BuiltinMethodType, type, ModuleType)):
             return [value.__name__]
         if isinstance(value, FunctionType):
-            closure, paths = _closure_of(value), _paths(value.__code__)
-            used = [self._follow(closure[name], path) for name, *path in paths if name in closure]
+            closure, paths = closure_of(value), closure_paths(value.__code__)
+            used = [follow(closure[name], path, self._is_shared) for name, *path in paths if name in closure]
             # The handler's own module may be `__main__` in one worker only.
             module = "" if value.__module__ == self._shared.get("__name__") else value.__module__
             return [module, value.__name__, used, value.__defaults__, value.__kwdefaults__]
@@ -161,12 +166,12 @@ class _Writer:
     def _contents_of(self, value: Any) -> list[Any]:
         """Return a record's fields, or another object's class and the parts of the input that it holds."""
         parts = self._sources.input_parts
-        if (fields := _fields(value)) is None:
-            held = {name: one for name, one in _attributes(value).items() if id(one) in parts}
+        if (fields := record_fields(value)) is None:
+            held = {name: one for name, one in attributes_of(value).items() if id(one) in parts}
             return [type(value).__name__, held]
         if id(value) in parts:
             return [fields]
-        own_module = _attributes(sys.modules.get(type(value).__module__))
+        own_module = attributes_of(sys.modules.get(type(value).__module__))
         name = next((name for name, one in own_module.items() if one is value), None)
         return [name or self._members.get(id(value), fields)]
 
@@ -177,21 +182,29 @@ class _Writer:
             id(member): f"{name}.{attribute}"
             for name, value in self._shared.items()
             if not isinstance(value, (type, FunctionType)) and name not in sys.stdlib_module_names
-            for attribute, member in _attributes(value).items()
+            for attribute, member in attributes_of(value).items()
         }
 
-    def _follow(self, value: Any, path: list[str]) -> Any:
-        """Return the part of a value that a path selects. A method or a property selects the whole object."""
-        for name in path:
-            fields = value if type(value) is dict else _fields(value)
-            is_shared = self._names.get(id(value), "cycle") != "cycle"
-            if is_shared or fields is None or name not in fields or (fields is value and hasattr(dict, name)):
-                break
-            value = fields[name]
-        return value
+    def _is_shared(self, value: Any) -> bool:
+        return self._names.get(id(value), "cycle") != "cycle"
 
 
-def _attributes(value: Any) -> dict[str, Any]:
+def follow(value: Any, path: list[str], is_shared: Callable[[Any], bool]) -> Any:
+    """Return the part of a value that a path selects. A method or a property selects the whole object."""
+    for name in path:
+        fields = value if type(value) is dict else record_fields(value)
+        if (
+            is_shared(value)
+            or fields is None
+            or name not in fields
+            or (fields is value and hasattr(dict, name))
+        ):
+            break
+        value = fields[name]
+    return value
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
     """Return what an object stores in its dict and its slots, without running its code."""
     attributes: dict[str, Any] = {}
     with suppress(AttributeError, TypeError):
@@ -204,13 +217,15 @@ def _attributes(value: Any) -> dict[str, Any]:
     return attributes
 
 
-def _fields(value: Any) -> dict[str, Any] | None:
+def record_fields(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a record, such as a dataclass, or None for any other value."""
     if isinstance(value, SimpleNamespace):
         return vars(value)
     return fields_of(value)
 
 
-def _closure_of(function: Any) -> dict[str, Any]:
+def closure_of(function: Any) -> dict[str, Any]:
+    """Return the values of a function's closure variables, by name."""
     values = {}
     if isinstance(function, FunctionType):
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
@@ -220,7 +235,7 @@ def _closure_of(function: Any) -> dict[str, Any]:
 
 
 @functools.lru_cache(1_024)
-def _paths(code: CodeType) -> list[list[Any]]:
+def closure_paths(code: CodeType) -> list[list[Any]]:
     """Return each use of a closure variable, with the attributes and constant keys that follow it.
 
     So ``lambda: refund(order.cents)`` is not changed by the order's address. Unknown bytecode ends a path
@@ -232,7 +247,9 @@ def _paths(code: CodeType) -> list[list[Any]]:
         for index, one in enumerate(instructions)
         if one.opname in ("LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
     ]
-    return paths + [path for inner in code.co_consts if isinstance(inner, CodeType) for path in _paths(inner)]
+    return paths + [
+        path for inner in code.co_consts if isinstance(inner, CodeType) for path in closure_paths(inner)
+    ]
 
 
 def _selectors(instructions: list[dis.Instruction], index: int) -> Iterator[Any]:

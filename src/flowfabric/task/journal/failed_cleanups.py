@@ -11,6 +11,8 @@ and calls of that name skip its number unless they take it:
 - Any other call is compared with the free records, except those that each successful item has for itself.
   It is new if it comes from another line, or differs only in taking an argument or the result of a call that
   had failed. Otherwise it may be the same call, and the execution is held back.
+- A call is not known to be equal if its closure has other data, or if it has other objects and comes from
+  another line; see ``carried_values``. The execution is held back then.
 - Equal calls at one place may each belong to another item. If the retry makes one more of them, or a new
   call that may depend on their results, the execution is held back too.
 
@@ -24,11 +26,13 @@ import operator
 import re
 from collections import Counter, defaultdict, deque
 from enum import Enum, auto
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric.core.roles import JournalKey, Role, shown_parts, split
+from flowfabric.task.journal.carried_values import Carried
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.fingerprints import value_digest
 from flowfabric.task.journal.step_values import NO_RESULT
@@ -61,14 +65,12 @@ class Place(msgspec.Struct, frozen=True, array_like=True):
         until: the key of the next one, if there was one.
         is_certain: whether the call at ``after`` has succeeded, so that a retry comes to this place.
         is_routine: whether the handler makes this call for each item that has succeeded.
-        release: the code for which the call's ``site`` is valid.
     """
 
     after: JournalKey | None
     until: JournalKey | None
     is_certain: bool
     is_routine: bool
-    release: str
 
 
 class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
@@ -83,6 +85,8 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
         path: the path of the branch that reacted. The call may be in a branch that this one started.
         has_purpose: whether an integration has stated what the step is for.
         place: None for a call that was made while the exception was passing.
+        carried: what a step is given beyond its fingerprint.
+        release: the code for which ``site`` is valid.
     """
 
     name: str
@@ -96,6 +100,8 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
     path: str
     has_purpose: bool = False
     place: Place | None = None
+    carried: Carried = Carried()
+    release: str = ""
 
 
 class FailedCleanups:
@@ -105,16 +111,15 @@ class FailedCleanups:
         journal: the journal.
         markers: its entries with the role ``FAILED_CLEANUP``.
         ordinals: how often this run has used each name so far.
-        release: an id of the running code.
 
     Attributes:
         marked: the marked calls, by name and ordinal.
     """
 
     def __init__(
-        self, journal: Entries, markers: Iterable[JournalEntry], ordinals: Mapping[str, int], release: str
+        self, journal: Entries, markers: Iterable[JournalEntry], ordinals: Mapping[str, int]
     ) -> None:
-        self._journal, self._ordinals, self._release = journal, ordinals, release
+        self._journal, self._ordinals = journal, ordinals
         self.marked: dict[str, dict[int, CleanupCall]] = {}
         self._in_branches: dict[str, dict[tuple[int, int], list[CleanupCall]]] = {}
         """The marked calls in branches that a reaction has started, by name without numbers and by call."""
@@ -162,23 +167,19 @@ class FailedCleanups:
         first = self._first_hidden.setdefault(_kind(call), hidden)
         if len(first) != len(hidden) or any(map(operator.is_not, first, hidden)):
             self._with_other_objects.add(_kind(call))
-        # A rollback repeats the failed attempt's cleanup, whatever its arguments are now.
-        keys = (
-            (call.fingerprint, call.function),
-            "cleanup" if is_reacting and journal.repeats_failures else None,
-        )
-        for key in (*keys, call.point):
-            if (ordinal := next(self._offered(name, key), count)) < count:
-                return self._take(self.marked[name][ordinal], repetition), count
-
-        own, doubtful = self._among_placed(call, count, repetition)
+        own, doubtful = self._wherever(call, count, is_reacting=is_reacting)
+        if own is None:
+            own, placed = self._among_placed(call, count, repetition)
+            doubtful = placed or doubtful
         if own is not None:
             return self._take(own, repetition), count
         if (name, count) in journal.recorded:
             return (name, count), count + 1
         if (other := self._in_other_branch(call)) is not None:
-            # The call's own number stays free, so that a re-run chooses the same.
-            return self._take(other, repetition), count + 1
+            if not self._carries_other(other, call):
+                # The call's own number stays free, so that a re-run chooses the same.
+                return self._take(other, repetition), count + 1
+            doubtful = other
         if journal.repeats_failures:
             if doubtful is not None:
                 return self._take(doubtful, repetition), count
@@ -227,6 +228,21 @@ class FailedCleanups:
             ordinals.popleft()
         return (ordinal for ordinal in ordinals if ordinal not in taken)
 
+    def _wherever(
+        self, call: CleanupCall, count: int, *, is_reacting: bool
+    ) -> tuple[CleanupCall | None, CleanupCall | None]:
+        """Return a record below ``count`` that the call takes at any place, or else one that it may take."""
+        identity, doubtful = (call.fingerprint, call.function), None
+        # A rollback repeats the failed attempt's cleanup, whatever its arguments are now.
+        cleanup = "cleanup" if is_reacting and self._journal.repeats_failures else None
+        for key in (identity, cleanup, call.point):
+            for ordinal in takewhile(lambda ordinal: ordinal < count, self._offered(call.name, key)):
+                one = self.marked[call.name][ordinal]
+                if key is not identity or not self._carries_other(one, call):
+                    return one, None
+                doubtful = doubtful or one
+        return None, doubtful
+
     def _among_placed(
         self, call: CleanupCall, count: int, repetition: Repetition
     ) -> tuple[CleanupCall | None, CleanupCall | None]:
@@ -240,7 +256,9 @@ class FailedCleanups:
             # Only a routine call is known to belong to its item. The retry may make any other at another one.
             is_loose = not _is_routine(one)
             if is_equal and (is_here or (is_loose and one.is_exact and not self._has_result(one))):
-                return one, None
+                if not self._carries_other(one, call):
+                    return one, None
+                doubtful = doubtful or one
             is_candidate = is_here or (is_loose and not self._journal.repeats_failures)
             matters = repetition is Repetition.HARMFUL or (repetition is Repetition.ASKS_AGAIN and is_equal)
             if doubtful is None and is_candidate and matters and self._may_be_same(one, call):
@@ -257,10 +275,17 @@ class FailedCleanups:
                 return one
         return None
 
+    def _carries_other(self, marked: CleanupCall, call: CleanupCall) -> bool:
+        """Return whether a call with a marked call's fingerprint may still be another call."""
+        if self._journal.repeats_failures:
+            return False
+        has_other_objects = marked.carried.objects != call.carried.objects and _is_other_line(marked, call)
+        return has_other_objects or marked.carried.data != call.carried.data
+
     def _may_be_same(self, marked: CleanupCall, call: CleanupCall) -> bool:
         """Return whether a call may be a marked one whose arguments have changed."""
         assert marked.place is not None
-        if marked.site != call.site and marked.place.release == self._release:
+        if _is_other_line(marked, call):
             return False
         # A call that is made for each item has at least as many records as this one.
         may_have_wrong_result = self._most_alike >= self._counts[_kind(marked)]
@@ -271,8 +296,7 @@ class FailedCleanups:
         if not (assumed := self._assumed.get(_kind(call))):
             return False
         last = assumed.get(call.fingerprint) or next(reversed(assumed.values()))
-        assert last.place is not None
-        if (last.site != call.site and last.place.release == self._release) or not self._is_at(last):
+        if _is_other_line(last, call) or not self._is_at(last):
             return False
         if last.fingerprint == call.fingerprint:
             return True
@@ -311,6 +335,10 @@ class FailedCleanups:
             if self._has_result(marked):
                 self._most_alike = max(self._most_alike, self._counts[kind, marked.fingerprint])
         return marked.name, marked.ordinal
+
+
+def _is_other_line(marked: CleanupCall, call: CleanupCall) -> bool:
+    return marked.site != call.site and marked.release == call.release
 
 
 def _is_routine(marked: CleanupCall) -> bool:

@@ -35,6 +35,7 @@ from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, 
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.unwinding import note_interrupt
+from flowfabric.task.journal.carried_values import Carried, carried_by
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.corrections import Correction
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
+    from flowfabric.task.journal.bound_values import Sources
     from flowfabric.task.journal.deployment import Deployment
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
@@ -75,6 +77,7 @@ class Journal(Entries):
         run: the handler run.
         root: the run's root branch. The constructor opens its gate.
         code: the deployment that runs the handler.
+        sources: a function that returns the places from which the handler gets its values.
 
     Attributes:
         claimed_at: the run's start time by the store's clock. In a rollback, the time of the rollback
@@ -99,17 +102,19 @@ class Journal(Entries):
         run: BranchingRun,
         root: Branch,
         code: Deployment,
+        *,
+        sources: Callable[[], Sources],
     ) -> None:
         super().__init__(leased, entries)
         claim = self.claim
-        self.run, self.root = run, root
+        self.run, self.root, self._sources = run, root, sources
         self.tracing = code.tracing
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
         markers = entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]
-        self.cleanups = FailedCleanups(self, markers, self.ordinals, self.release) if markers else None
+        self.cleanups = FailedCleanups(self, markers, self.ordinals) if markers else None
         self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
         if self.cleanups is not None:
             self.guard.failed_cleanups = self.cleanups.marked
@@ -275,6 +280,7 @@ class Journal(Entries):
         is_exact = has_plain_arguments(arguments) if is_step and purpose is None else bool(digest)
         if purpose is not None and purpose.follows is not None:
             repetition = Repetition.HARMLESS
+        may_carry = is_step and purpose is None and not is_exact and repetition is not Repetition.HARMLESS
         call = CleanupCall(
             *journal_key,
             fingerprint=digest,
@@ -285,6 +291,8 @@ class Journal(Entries):
             point=point,
             path=reacting.path,
             has_purpose=purpose is not None,
+            carried=carried_by(arguments, self._sources()) if may_carry else Carried(),
+            release=self.release,
         )
         if self.cleanups is not None:
             hidden = hidden_objects(arguments) if is_step and not is_exact else ()
@@ -463,17 +471,15 @@ class Journal(Entries):
                     # This comes first, because the retry markers let a re-run get further.
                     retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self._mark(path, reactions(self._made, reasons, failed_at, retried, self.release))
+                    await self._mark(path, reactions(self._made, reasons, failed_at, retried))
                 await log.end_attempt(reasons)
             elif self._made and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
-                    await self._mark(
-                        path, reactions(self._made, reasons, lease.interrupted_at, (), self.release)
-                    )
+                    await self._mark(path, reactions(self._made, reasons, lease.interrupted_at, ()))
 
     async def _mark(self, path: str, calls: Iterable[CleanupCall]) -> None:
         """Store a marker for each of the calls below a path that has none."""
-        cleanups = self.cleanups = self.cleanups or FailedCleanups(self, (), self.ordinals, self.release)
+        cleanups = self.cleanups = self.cleanups or FailedCleanups(self, (), self.ordinals)
         writes = []
         for call in calls:
             is_inside = self.full_names.get(call.name, call.name).startswith(path)

@@ -59,7 +59,6 @@ def reactions(
     reasons: Sequence[BaseException],
     failed_at: int | None,
     retried: Sequence[Failure],
-    release: str,
 ) -> Iterator[CleanupCall]:
     """Yield the calls to mark, once an exception has ended an attempt or a step's try.
 
@@ -68,7 +67,6 @@ def reactions(
         reasons: that exception, and the exceptions that led to it.
         failed_at: the value of ``next_tick`` after which a cancellation is part of the failure, if any.
         retried: the failures whose calls are made again, in order.
-        release: an id of the running code.
     """
     ids, retried_keys = set(map(id, reasons)), {failure.journal_key for failure in retried}
     informed = {branch: failure for failure in reversed(retried) for branch in failure.witnesses}
@@ -81,11 +79,11 @@ def reactions(
         elif (witness := _witness(branch, tick, informed)) is not None:
             later[witness].append(call)
     for witness, calls in later.items():
-        yield from _placed(calls, informed[witness], witness.path, retried_keys, release)
+        yield from _placed(calls, informed[witness], witness.path, retried_keys)
 
 
 def _placed(
-    calls: list[CleanupCall], failure: Failure, path: str, retried: set[JournalKey], release: str
+    calls: list[CleanupCall], failure: Failure, path: str, retried: set[JournalKey]
 ) -> Iterator[CleanupCall]:
     """Yield the calls that followed a failure in a branch or below it, each with its place."""
     failed_path, failed_name = split(failure.journal_key[0])
@@ -108,7 +106,7 @@ def _placed(
         until = items[index][0] if index < len(items) else None
         is_item = is_certain = index > 1 and after not in retried
         for call in own:
-            place = Place(after, until, is_certain, is_item and _kind(call) in usual, release)
+            place = Place(after, until, is_certain, is_item and _kind(call) in usual)
             yield replace(call, place=place)
             is_item = is_item and _key(call) not in retried
 

@@ -1,0 +1,111 @@
+"""A retry does not take the record of a call whose closure or object held other values."""
+
+import functools
+
+import pytest
+
+from flowfabric import Task
+from tests.task.journal.test_reactions import SHAPES, failing
+from tests.worker.reruns import why
+
+
+class Channel:
+    def __init__(self, did, name):
+        self.did, self.name = did, name
+
+    def send(self, invoice):
+        self.did.append(self.name)
+
+
+def with_an_argument(task, store, rows):
+    def save(table):
+        return store(rows)
+
+    return task.step("store", save, "rows")
+
+
+STORE = {
+    "lambda": lambda task, store, rows: task.step("store", lambda: store(rows)),
+    "default": lambda task, store, rows: task.step("store", lambda rows=rows: store(rows)),
+    "argument": with_an_argument,
+    "passed on": lambda task, store, rows: task.step("store", call, lambda: store(rows)),
+    "partial": lambda task, store, rows: task.step("store", call, functools.partial(store, rows)),
+    "map": lambda task, store, rows: task.map(lambda table: store(rows), ["rows"]),
+}
+
+
+def call(function):
+    return function()
+
+
+async def is_held_back(sim, run):
+    await sim.advance(600)
+    return "unknown whether" in await why(sim, run)
+
+
+@pytest.mark.parametrize("how", STORE)
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_a_closure_over_changed_data_is_held_back(ff, sim, did, how, has_changed):
+    charge = failing(1)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        outcomes = await task.map(charge, [1], return_exceptions=True)
+        rows = [{"id": 0}] + [{"id": 1} for one in outcomes if one is None and has_changed]
+        await STORE[how](task, lambda rows: did.append(len(rows)), rows)
+        if outcomes[0] is not None:
+            raise outcomes[0]
+
+    run = await ff.submit(order)
+    assert await is_held_back(sim, run) is has_changed
+    assert (await run.state() == "completed") is not has_changed
+    assert did == [1]
+
+
+async def test_a_part_of_a_record_that_the_closure_does_not_use_may_change(ff, sim, did):
+    charge = failing(1)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        [outcome] = await task.map(charge, [1], return_exceptions=True)
+        report = {"to": ["ada"], "is_paid": outcome is None}
+        await task.step("mail", lambda: did.extend(report["to"]))
+        if outcome is not None:
+            raise outcome
+
+    await (await ff.submit(order)).result()
+    assert did == ["ada"]
+
+
+@SHAPES
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("second", ["ops", "customer"])
+async def test_the_same_method_of_another_object_is_held_back(ff, sim, did, *, shape, is_shared, second):
+    charge, ops, customer = failing(1), Channel(did, "ops"), Channel(did, "customer")
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        shared = {"ops": ops, "customer": customer}
+        channels = shared if is_shared else {name: Channel(did, name) for name in shared}
+        await shape(task, charge, lambda: task.step("notify", channels["ops"].send, 7))
+        await task.step("notify", channels[second].send, 7)
+
+    run = await ff.submit(order)
+    assert await is_held_back(sim, run) is (second == "customer")
+    assert (await run.state() == "completed") is (second == "ops")
+    assert did == ["ops"]
+
+
+async def test_a_cleanup_with_a_new_client_in_each_attempt_runs_once(ff, sim, did):
+    charge, sessions = failing(1), iter(["first", "second"])
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        channel = Channel(did, next(sessions))
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("notify", channel.send, 7)
+
+    await (await ff.submit(order)).result()
+    assert did == ["first"]
