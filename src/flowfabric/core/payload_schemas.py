@@ -20,6 +20,7 @@ import msgspec
 
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
+from flowfabric.util.spelling import similar_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -79,6 +80,10 @@ STEPS_MAX: Final = 20_000
 WORKER_STEPS_MAX: Final = 2_000_000
 """The same limit in a worker, which completes the check of an answer that no Python type checks."""
 
+_OPEN_KEYWORDS: Final = frozenset({"additionalProperties", "patternProperties"})
+_SIMILARITY_MIN: Final = 0.8
+_SPELLINGS_MAX: Final = 50
+_SPELLING_CHARS_MAX: Final = 64
 _ESCAPES: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 _TOO_DEEP: Final = "$: expected fewer levels"
 _BOOLEAN_STRINGS: Final = frozenset({"0", "1", "f", "false", "n", "no", "off", "on", "t", "true", "y", "yes"})
@@ -132,6 +137,29 @@ def input_misfit(schema: str, payload: bytes, encoding: str | None) -> str | Non
     if payload.lstrip()[:1] in (b"{", b"["):
         return input_misfit(schema, payload, "json")
     return f"$: expected {_expected(top)}, got raw bytes"
+
+
+def misspelt_field(schema: str, payload: bytes | None) -> str | None:
+    """Describe a top-level field that the type would drop, and whose name is close to an omitted field's.
+
+    Other unknown fields are accepted, as the type accepts them: a webhook may send more than is needed.
+    """
+    try:
+        comparison, value = _Comparison(_parsed(schema)), json.loads(payload or b"")
+        top = comparison.resolved(comparison.root)
+        if UNCHECKED in top or UNCHECKED in comparison.root or top.keys() & _OPEN_KEYWORDS:
+            return None
+        fields, aliases = top["properties"], top.get(ALIASES, {})
+        omitted = [name for name in fields if name not in value and aliases.get(name) not in value]
+        unknown = [name for name in value if name not in fields and name not in aliases.values()]
+    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
+        return None
+    spellings = {name.lower(): name for name in omitted[:_SPELLINGS_MAX]}
+    for name in unknown[:_SPELLINGS_MAX]:
+        for close in similar_names(str(name)[:_SPELLING_CHARS_MAX].lower(), spellings, _SIMILARITY_MIN):
+            if not str(name).lower().startswith(f"{close}_"):
+                return f"$: unknown field {name!r:.{_SPELLING_CHARS_MAX}}; did you mean {spellings[close]!r}?"
+    return None
 
 
 def max_items(schema: str) -> int | None:

@@ -22,7 +22,7 @@ from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArg
 from flowfabric.contracts.signals import LINK_SOURCE, SignalEffect
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.payload_marks import without_marks
-from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.payload_schemas import misspelt_field, payload_misfit
 from flowfabric.core.questions import (
     is_approval,
     is_decided,
@@ -181,8 +181,13 @@ def is_approving(payload: bytes | None) -> bool:
 
 
 def require_valid_vote(schema: str, payload: bytes | None, encoding: str | None) -> None:
-    """Raise ``InvalidInput`` if a vote does not match its approval's schema. A refusal may omit fields."""
-    if not schema or (problem := payload_misfit(schema, payload, encoding)) is None:
+    """Raise ``InvalidInput`` if a vote does not match its approval's schema.
+
+    A refusal may omit or misspell fields, so that no detail keeps it from stopping the approval.
+    """
+    if not schema:
+        return
+    if (problem := payload_misfit(schema, payload, encoding) or misspelt_field(schema, payload)) is None:
         return
     with suppress(errors.InvalidInput):
         if not is_approving(payload):
