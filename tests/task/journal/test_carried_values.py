@@ -5,7 +5,7 @@ import functools
 import pytest
 
 from flowfabric import Task
-from tests.task.journal.test_reactions import SHAPES, failing
+from tests.task.journal.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 
 

@@ -13,54 +13,9 @@ from flowfabric.codec import Encrypt
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.core.roles import Role
 from flowfabric.testing import simulate
+from tests.task.journal.failing_steps import SHAPES, after_except, failing, in_except
 
 DAY = timedelta(days=1)
-
-
-def failing(times):
-    outages = itertools.repeat(True, times)
-
-    def charge(*_):
-        if next(outages, False):
-            raise ConnectionError
-
-    return charge
-
-
-async def in_except(task, charge, react):
-    try:
-        await task.step("charge", charge)
-    except ConnectionError:
-        await react()
-        raise
-
-
-async def after_except(task, charge, react):
-    try:
-        return await task.step("charge", charge)
-    except ConnectionError as error:
-        failure = error
-    await react()
-    raise failure
-
-
-async def after_gather(task, charge, react):
-    outcome, _ = await task.gather(task.step("charge", charge), task.step("log", int), return_exceptions=True)
-    if outcome is not None:
-        await react()
-        raise outcome
-
-
-async def after_asyncio_gather(task, charge, react):
-    async def pay():
-        await task.step("charge", charge)
-
-    if failures := [one for one in await asyncio.gather(pay(), pay(), return_exceptions=True) if one]:
-        await react()
-        raise ExceptionGroup("unpaid", failures)
-
-
-SHAPES = pytest.mark.parametrize("shape", [in_except, after_except, after_gather, after_asyncio_gather])
 TELL = {
     "step": lambda ff, task, did, text: task.step("tell", did.append, text),
     "member": lambda ff, task, did, text: task.gather(task.step("tell", did.append, text)),
