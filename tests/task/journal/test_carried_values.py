@@ -1,10 +1,12 @@
 """A retry does not take the record of a call whose closure or object held other values."""
 
 import functools
+from datetime import timedelta
 
 import pytest
 
 from flowfabric import Task
+from tests.simulations import everywhere
 from tests.task.journal.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 
@@ -109,3 +111,20 @@ async def test_a_cleanup_with_a_new_client_in_each_attempt_runs_once(ff, sim, di
 
     await (await ff.submit(order)).result()
     assert did == ["first"]
+
+
+@everywhere
+@pytest.mark.parametrize("kind", [int, timedelta])
+async def test_a_changed_scalar_in_a_closure_is_held_back(ff, sim, did, kind):
+    charge = failing(1)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        [outcome] = await task.map(charge, [1], return_exceptions=True)
+        grace = kind(30 if outcome is None else 1)
+        await task.step("extend", lambda account: did.append(grace), "ada")
+        if outcome is not None:
+            raise outcome
+
+    assert await is_held_back(sim, await ff.submit(order))
+    assert did == [kind(1)]

@@ -41,7 +41,7 @@ from flowfabric.handlers import BoundCall
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-_SCALARS: Final = (
+SCALARS: Final = (
     str,
     int,
     float,
@@ -54,8 +54,10 @@ _SCALARS: Final = (
     PurePath,
     Enum,
     range,
+    date,
+    time,
+    timedelta,
 )
-_TIMES: Final = (date, time, timedelta)
 _SEQUENCES: Final = (list, tuple, deque, bytearray, UserList)
 _SETS: Final[tuple[type[Any], ...]] = (set, frozenset, type({}.keys()), type({}.values()), type({}.items()))
 _MAPPINGS: Final = (dict, UserDict, MappingProxyType)
@@ -102,7 +104,7 @@ class Sources:
                 pending += (*value, *value.values())
             elif isinstance(value, _SEQUENCES + _SETS):
                 pending += value
-            elif not isinstance(value, (*_SCALARS, *_TIMES, type, ModuleType)):
+            elif not isinstance(value, (*SCALARS, type, ModuleType)):
                 pending += (record_fields(value) or attributes_of(value)).values()
         return parts
 
@@ -125,7 +127,7 @@ class _Writer:
         """The objects that are not looked into: the shared ones, and those that enclose the current one."""
 
     def text(self, value: Any) -> str:
-        if isinstance(value, _SCALARS + _TIMES) or type(value).__module__ in _ADDRESS_MODULES:
+        if isinstance(value, SCALARS) or type(value).__module__ in _ADDRESS_MODULES:
             return f"{value:x}" if type(value) is int else f"{type(value).__name__} {str(value)!r}"
         if id(value) in self._names:
             return self._names[id(value)]

@@ -7,17 +7,13 @@ although the call is the same, so a difference holds the execution back, and nev
 from __future__ import annotations
 
 import functools
-from datetime import date
-from decimal import Decimal
-from enum import Enum
-from pathlib import PurePath
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
-from uuid import UUID
 
 import msgspec
 
 from flowfabric.task.journal.bound_values import (
+    SCALARS,
     attributes_of,
     closure_of,
     closure_paths,
@@ -29,7 +25,6 @@ from flowfabric.task.journal.fingerprints import digest_of, value_digest
 if TYPE_CHECKING:
     from flowfabric.task.journal.bound_values import Sources
 
-_SCALARS: Final = (str, bytes, int, float, type(None), Enum, PurePath, UUID, Decimal, date)
 _COLLECTIONS: Final = (list, tuple, dict, set, frozenset)
 _DEPTH_MAX: Final = 4
 
@@ -79,7 +74,7 @@ class _Collector:
             self._add_object(value)
 
     def _is_shared(self, value: Any) -> bool:
-        return id(value) in self._names and not isinstance(value, _SCALARS)
+        return id(value) in self._names and not isinstance(value, SCALARS)
 
     def _parts_of(self, function: FunctionType | functools.partial[Any]) -> list[Any]:
         if isinstance(function, functools.partial):
@@ -103,9 +98,9 @@ class _Collector:
         if self._is_shared(value):
             self.objects.append(self._names[id(value)])
         elif not (isinstance(value, (type, ModuleType)) or type(value).__module__.startswith("flowfabric.")):
-            own = [one for one in attributes_of(value).values() if isinstance(one, _SCALARS)]
+            own = [one for one in attributes_of(value).values() if isinstance(one, SCALARS)]
             self.objects.append([type(value).__name__, *map(value_digest, own)])
 
 
 def _is_data(value: Any) -> bool:
-    return isinstance(value, _SCALARS + _COLLECTIONS) or record_fields(value) is not None
+    return isinstance(value, SCALARS + _COLLECTIONS) or record_fields(value) is not None
