@@ -122,6 +122,7 @@ class Runtime:
         return self._current_sources()
 
     def _current_sources(self) -> Sources:
+        """Return the sources without caching them, because the dependencies may not all be open yet."""
         return Sources(self.run.function, self.arguments, self.dependencies)
 
     @Part

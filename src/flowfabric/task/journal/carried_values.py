@@ -1,4 +1,4 @@
-"""Digests of what a step is given beside its plain arguments: its closure, and objects such as clients.
+"""Digests of a step's closure variables, and of the objects among its arguments or bound to its method.
 
 A retry compares them before it takes a failed attempt's record; see ``failed_cleanups``. They may differ
 although the call is the same, so a difference holds the execution back, and never makes a call run again.
@@ -30,7 +30,7 @@ _DEPTH_MAX: Final = 4
 
 
 class Carried(msgspec.Struct, frozen=True, array_like=True):
-    """What a step carries beside its plain arguments.
+    """The two digests of a step's values that its fingerprint does not cover.
 
     Attributes:
         data: a digest of the plain data that its functions use, other than what exists outside the run.
@@ -43,7 +43,7 @@ class Carried(msgspec.Struct, frozen=True, array_like=True):
 
 
 def carried_by(call: functools.partial[Any], sources: Sources) -> Carried:
-    """Return the digests of what a step's function and its arguments carry."""
+    """Return the digests of the closure variables and objects in a step's function and arguments."""
     collector = _Collector(sources)
     for value in (call.func, *call.args, *call.keywords.values()):
         if callable(value) or not _is_data(value):
@@ -52,7 +52,7 @@ def carried_by(call: functools.partial[Any], sources: Sources) -> Carried:
 
 
 class _Collector:
-    """Collects the digests of the data and the objects that values carry."""
+    """Walks functions and partials, and digests their plain data and their objects separately."""
 
     def __init__(self, sources: Sources) -> None:
         self._names = {id(value): name for name, value in sources.shared().items()}

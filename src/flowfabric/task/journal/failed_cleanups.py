@@ -85,7 +85,7 @@ class CleanupCall(msgspec.Struct, frozen=True, array_like=True):
         path: the path of the branch that reacted. The call may be in a branch that this one started.
         has_purpose: whether an integration has stated what the step is for.
         place: None for a call that was made while the exception was passing.
-        carried: what a step is given beyond its fingerprint.
+        carried: the digests of a step's closure variables and objects.
         release: the code for which ``site`` is valid.
     """
 
