@@ -7,6 +7,7 @@ import pydantic
 import pytest
 
 from flowfabric import Task, errors
+from tests.simulations import everywhere
 
 
 @dataclass
@@ -54,6 +55,7 @@ def asking(ff, sim):
     return asking
 
 
+@everywhere
 @pytest.mark.parametrize("kind", [Plain, Struct, Model])
 @pytest.mark.parametrize("name", ["percnt", "Percent", "PERCENT", "precent"])
 async def test_a_misspelt_field_is_refused_and_may_be_corrected(asking, kind, name):
