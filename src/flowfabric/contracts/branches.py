@@ -86,6 +86,8 @@ class HeadroomWait(Value):
 
     If true, ``dimension`` and ``amount`` are ignored.
     """
+    held: Amount = 0
+    """The ``OverLimit.held`` of the rejection."""
 
 
 class BranchesAnswered(Outcome, tag="Answered"):

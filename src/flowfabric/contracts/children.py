@@ -26,6 +26,7 @@ from flowfabric.contracts.ids import (
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.limits import CHILD_DEPTH_MAX, CHILDREN_MAX, CHILDREN_PER_COMMIT, SUBMIT_BYTES_MAX
 from flowfabric.contracts.runs import RunView
+from flowfabric.contracts.spending import BlockIds
 from flowfabric.contracts.states import PublicState
 from flowfabric.errors import InvalidInput
 
@@ -114,6 +115,8 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """The name with its whole path, if ``name`` is its digest."""
     follows_state: bool = False
     """Whether the handler has read its lock's state, so that the entry may depend on it."""
+    block_ids: BlockIds = ()
+    """The ids of the ``reserve`` blocks inside which the children are submitted."""
 
     def validate(self) -> None:
         """Validate each child and the total input size, and check that the batch fits within the group."""

@@ -122,6 +122,8 @@ EXEC_CORE_FIELDS_MAX = 64
 EXPIRED_LEASES_PAGE_MAX = 10_000
 
 BUDGETS_PER_EXECUTION_MAX = 16
+RESERVATIONS_MAX: Final = 1_000
+"""The maximum number of reservations that one lease may hold in one budget ledger or cost record."""
 DIMENSIONS_MAX = 64
 USAGE_DEDUP_MS = DAY_MS
 QUOTA_WINDOW_S_MAX = 31 * 86_400

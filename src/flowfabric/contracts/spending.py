@@ -27,7 +27,10 @@ from flowfabric.contracts.ids import (
     TagKey,
     TimestampMs,
 )
+from flowfabric.contracts.limits import RESERVATIONS_MAX
 from flowfabric.contracts.overrides import Override
+
+BlockIds: TypeAlias = Annotated[tuple[Name, ...], Meta(max_length=RESERVATIONS_MAX)]
 
 
 class UsageCounted(Outcome, tag="Counted"):
@@ -44,6 +47,8 @@ class OverLimit(Outcome, tag="OverLimit"):
     hard_limit: Amount
     on_hard_limit: OnHardLimit = OnHardLimit.DENY
     """The action taken for this breach. ``pause`` means that the caller should wait for headroom."""
+    held: Amount = 0
+    """The reserved amount that the caller must not wait for, because its blocks may be waiting too."""
 
 
 ReserveUsageResult: TypeAlias = UsageCounted | OverLimit
@@ -73,6 +78,10 @@ class ReserveUsageArgs(Command[ReserveUsageResult]):
     These amounts cannot be released while the caller waits, so they count as spent when the engine decides
     whether waiting for headroom could help.
     """
+    block_id: OptionalName = ""
+    """The id of the handler's ``reserve`` block, which is the same in every re-run."""
+    enclosing_block_ids: BlockIds = ()
+    """The ids of the handler's blocks that enclose this one."""
 
 
 class UsageSettled(Outcome, tag="Settled"):

@@ -773,9 +773,14 @@ def check_budget(
         return
     total: Counter[str] = Counter()
     reserved: Counter[str] = Counter()
+    stalled: Counter[str] = Counter()
     for ledger in ledgers:
         total.update(ledger.spent)
         reserved.update(ledger.reserved)
+        for reservation in ledger.open_reservations:
+            stalled += Counter(reservation.amounts if reservation.is_stalled else {})
+    if dict(stalled) != usage.stalled:
+        yield "conservation", f"{usage.stalled} is stalled, but the ledgers add up to {dict(stalled)}"
     if dict(reserved) != usage.reserved:
         yield "conservation", f"{usage.reserved} is reserved, but the ledgers add up to {dict(reserved)}"
     for name in sorted(total.keys() | usage.usage.keys()):

@@ -107,6 +107,8 @@ class BudgetUsage(Record):
     usage: dict[str, int] = {}
     reserved: dict[str, int] = {}
     """The part of ``usage`` that is reserved and not yet settled."""
+    stalled: dict[str, int] = {}
+    """The part of ``reserved`` that belongs to stalled reservations."""
     breach_count: int = 0
     soft_breach_count: int = 0
     last_breach_at: int | None = None
@@ -139,6 +141,10 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
     None if the reservation stays open only as long as the lease under which it was made.
     """
+    block_id: str = ""
+    """The id of the handler's ``reserve`` block, which is the same in every re-run."""
+    is_stalled: bool = False
+    """Whether a reservation inside that block has had to wait for the budget."""
 
     @property
     def is_lasting(self) -> bool:

@@ -267,7 +267,7 @@ def has_headroom(work: Work, execution: Execution, wanted: HeadroomWait) -> bool
     # A budget is split only while every amount that it has made an execution wait for fits.
     if usage.sharing is not None or denies(budget, wanted.dimension, wanted.amount):
         return True
-    is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount)
+    is_refused = not fits_once_settled(budget, usage, wanted.dimension, wanted.amount + wanted.held)
     if is_refused and budget.on_hard_limit is OnHardLimit.CANCEL:
         return True
     return fits(budget, usage.usage, wanted.dimension, wanted.amount)

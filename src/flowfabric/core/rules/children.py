@@ -216,6 +216,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         is_final=args.detach,
         result_name=args.result_name if args.size == 1 else None,
         steps=tuple(key for key, is_group in enclosing_calls(args.full_name or args.name) if not is_group),
+        block_ids=args.block_ids,
     )
     work.add(group)
     parent.next_child += args.size

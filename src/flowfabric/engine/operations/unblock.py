@@ -148,7 +148,7 @@ async def _waiters_to_wake(engine: OutboxContext, budget: Budget) -> list[Row]:
             if limit and upto is not None and budget.on_hard_limit is OnHardLimit.PAUSE:
                 rows += await store.read_index(WANTED, scope, after=(limit + 1, ""), limit=PAGE)
         if room is not None and budget.on_hard_limit is OnHardLimit.CANCEL:
-            unspent = room + usage.reserved.get(dimension, 0)
+            unspent = room + usage.reserved.get(dimension, 0) - usage.stalled.get(dimension, 0)
             rows += await store.read_index(WANTED, scope, after=(unspent + 1, ""), limit=PAGE)
     return rows
 

@@ -35,6 +35,7 @@ from flowfabric.reruns.branches import current_lineage, current_members, is_insi
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
+from flowfabric.task.journal.reserved_blocks import open_block_ids
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.journal.waits import Wait
 from flowfabric.util.arguments import refusal
@@ -417,6 +418,7 @@ class Group:
                 role=str(Role.CHILDREN if self._entry_key == self.journal_key else Role.RESUBMISSION),
                 full_name=runtime.journal.full_name(self._entry_key),
                 follows_state=runtime.journal.has_read_state,
+                block_ids=open_block_ids(),
             )
             await runtime.begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")

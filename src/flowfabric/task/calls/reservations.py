@@ -36,7 +36,7 @@ from flowfabric.reruns.branches import current_branch, current_caller, current_t
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.fingerprints import digest_of
-from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.task.journal.reserved_blocks import enclosing_reservations, open_block_ids
 from flowfabric.task.journal.step_values import step_bytes
 from flowfabric.task.leases.lease import Phase
 from flowfabric.util.arguments import amounts as checked_amounts
@@ -145,6 +145,7 @@ class ReserveBlock:
             arguments=self._amounts,
             repetition=Repetition.HARMLESS,
         )
+        self.block_id = uuid.uuid5(_RESERVATION_IDS, ascii(label_of(self._journal_key))).hex
         self._changes = journal.count(self._journal_key, Role.RESERVATION_STATE)
         changes = (attachment_key(self._journal_key, Role.RESERVATION_STATE, n) for n in range(self._changes))
         first = journal.get(self._journal_key, Role.RESERVATION)
@@ -412,6 +413,8 @@ class ReserveBlock:
                         is_lasting=not self._level[1],
                         is_forced=is_forced,
                         own_amounts=self._held_around(budget_id),
+                        block_id=self.block_id,
+                        enclosing_block_ids=tuple(one for one in open_block_ids() if one != self.block_id),
                     )
                     if isinstance(refused := await runtime.leased.execute(command), OverLimit):
                         break
@@ -430,7 +433,9 @@ class ReserveBlock:
         amount = self._share(budget_id, amounts).get(refused.dimension, 0)
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, amount, is_own=budget_id is None)
-        return HeadroomWait(budget_id=budget_id, dimension=refused.dimension, amount=amount)
+        return HeadroomWait(
+            budget_id=budget_id, dimension=refused.dimension, amount=amount, held=refused.held
+        )
 
     def _held_around(self, budget_id: str | None) -> Amounts:
         """Return the amounts that the enclosing ``reserve`` blocks have reserved in a budget.
@@ -506,12 +511,17 @@ def exceeded(limit: OverLimit, amount: int, *, is_own: bool) -> errors.BudgetExc
     """Build the ``BudgetExceeded`` error to raise in a handler that would exceed a hard limit."""
     wanted = f"{amount} more {limit.dimension}" if amount else "another call"
     used = f"{limit.current_usage} of {limit.hard_limit} {limit.dimension} are spent or reserved"
+    advice = "Increase the budget's limit, or wait until the budget resets."
+    if limit.held:
+        advice = (
+            f"Waiting might never end, because {limit.held} {limit.dimension} are held by reserve blocks "
+            "around this call or other waiting calls. Reserve either around the work or inside it, not both."
+        )
     return errors.BudgetExceeded(
         f"The limits of {limit.name} leave no room for {wanted}: {used}. Replay the execution with "
         "higher limits."
         if is_own
-        else f"The budget {limit.name!r} leaves no room for {wanted}: {used}. Increase the budget's "
-        "limit, or wait until the budget resets.",
+        else f"The budget {limit.name!r} leaves no room for {wanted}: {used}. {advice}",
         name=limit.name,
         dimension=limit.dimension,
         current_usage=limit.current_usage,

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 class ReservedBlock(Protocol):
     """The interface of a ``ReserveBlock``."""
 
+    block_id: str
     is_open: bool
     reservation_id: str
 
@@ -37,3 +38,8 @@ def reservations_around() -> list[ReservedBlock]:
     A block is left out if a step lies between the block and the calling code.
     """
     return [block for block in enclosing_reservations.get() if block.is_around_caller()]
+
+
+def open_block_ids() -> tuple[str, ...]:
+    """Return the ids of all open ``reserve`` blocks that enclose the calling code."""
+    return tuple(block.block_id for block in enclosing_reservations.get() if block.is_open)

@@ -129,7 +129,7 @@ def quiet_room(budget: Budget, usage: BudgetUsage) -> dict[str, int]:
 
 def split_usage(work: Work, budget: Budget, usage: BudgetUsage, typical: dict[str, int]) -> None:
     """Split a budget's usage if it is contended and far from its limits. ``usage`` must be editable."""
-    if should_split(work, usage) and budget.closed_at is None:
+    if should_split(work, usage) and budget.closed_at is None and not usage.stalled:
         split(work, usage, quiet_room(budget, usage), typical, in_use=usage.usage)
 
 
@@ -224,7 +224,7 @@ def _begin_period(work: Work, budget: Budget) -> None:
     budget.next_reset_at = next_reset_at(budget, work.now)
     budget.joining_at = work.now + LEDGERS_JOINED_EVERY_MS
     usage = work.edit(get_usage(work, budget))
-    usage.usage, usage.reserved = {}, {}
+    usage.usage, usage.reserved, usage.stalled = {}, {}, {}
     usage.revision += 1
     usage.last_breach_at, usage.last_breach_dimension = None, ""
     open_or_close(work, budget, usage)

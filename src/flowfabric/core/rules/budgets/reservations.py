@@ -6,18 +6,19 @@ Invariants:
   amount. If the worker dies in between, the full amount stays counted, so the limit holds without a duty.
 - A reservation belongs to the ledger of the period in which it was made, and never affects another period.
 - A budget cancels executions only because of settled spending. A reservation that is blocked only by other
-  open reservations waits for them to be settled.
+  open reservations waits for them to be settled, unless that could be a deadlock; see ``stalls``.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.budgets import OnHardLimit
-from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.limits import DAY_MS, RESERVATIONS_MAX
 from flowfabric.contracts.spending import (
     OverLimit,
     ReserveUsageArgs,
@@ -56,6 +57,7 @@ from flowfabric.core.rules.budgets.manage import (
     split_usage,
     stored_usage,
 )
+from flowfabric.core.rules.budgets.stalls import Enclosing, enclosing_reservations, held_while_waiting, stall
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
     Report,
@@ -76,8 +78,6 @@ from flowfabric.core.rules.shared.shares import count_in_share, net
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
-RESERVATIONS_MAX: Final = 1_000
-"""The maximum number of reservations that one lease may hold in one budget ledger or cost record."""
 UNSETTLED_KEPT: Final = 32
 """The maximum number of unsettled reservations that are kept from an execution's earlier leases.
 
@@ -146,10 +146,11 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         ]
         if exceeded:
             report = Report(budget, args.execution_id, amounts)
-            return _refuse(work, report, usage, exceeded, args.own_amounts)
+            enclosing = enclosing_reservations(work, budget, execution, args.enclosing_block_ids)
+            return _refuse(work, report, usage, exceeded, own=args.own_amounts, enclosing=enclosing)
     ledger = ledger_of(work, budget, args.execution_id)
     _mark_spent(work, budget, usage, ledger, _still_open(work, execution, ledger))
-    _add_reservation(ledger, replace(reservation, amounts=amounts))
+    _add_reservation(ledger, replace(reservation, amounts=amounts, block_id=args.block_id))
     ledger.lease_expires_at = lease.expires_at
     _change_usage(work, budget, usage, amounts, typical=amounts)
     usage.reserved = net(usage.reserved, amounts)
@@ -190,7 +191,7 @@ def settle_usage(work: Work, args: SettleUsageArgs) -> SettleUsageResult:
     usage, ledger = _share_or_usage(work, budget, deltas), ledger_of(work, budget, args.execution_id)
     settled_before = settled_usage(usage) if isinstance(usage, BudgetUsage) else {}
     if not reservation.has_lapsed:
-        usage.reserved = net(usage.reserved, negated(reservation.amounts))
+        _unreserve(usage, reservation)
     _remove_reservation(ledger, reservation)
     _change_usage(work, budget, usage, deltas, typical=reservation.amounts)
     charge(ledger, deltas)
@@ -238,44 +239,61 @@ def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare |
     return count_in_share(work, stored_usage(work, budget), deltas) or work.edit(get_usage(work, budget))
 
 
-def _refuse(work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], own: Deltas) -> OverLimit:
+def _unreserve(usage: EscrowShare | BudgetUsage, reservation: UsageReservation) -> None:
+    """Subtract an open reservation from the reserved amounts. ``usage`` must be an editable copy."""
+    usage.reserved = net(usage.reserved, negated(reservation.amounts))
+    if reservation.is_stalled:
+        assert isinstance(usage, BudgetUsage)  # A budget with a stalled reservation is not split.
+        usage.stalled = net(usage.stalled, negated(reservation.amounts))
+
+
+def _refuse(
+    work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], *, own: Deltas, enclosing: Enclosing
+) -> OverLimit:
     """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
 
-    If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``. A pause
-    is denied too if the amount can never fit beside those of the enclosing blocks.
+    If the amount is larger than the limit itself, it can never fit, so the action is always ``DENY``. It is
+    ``DENY`` too if the wait could be a deadlock.
     """
-    budget = report.budget
-    needed = added(report.deltas, own)
-    least = needed if budget.on_hard_limit is OnHardLimit.PAUSE else report.deltas
-    too_large = [
-        name for name in exceeded if report.deltas.get(name) and least[name] > budget.hard_limits[name]
+    budget, wanted, policy = report.budget, report.deltas, report.budget.on_hard_limit
+    held = dict(Counter(held_while_waiting(usage, enclosing)) | Counter(own))
+    with_own, with_held = added(wanted, own), added(wanted, held)
+    too_large = [name for name in exceeded if not fits(budget, {}, name, wanted.get(name, 0))]
+    spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, with_own.get(name, 0))]
+    # Under `PAUSE`, settled spending only delays a reservation until the next reset.
+    lasting = settled_usage(usage) if policy is OnHardLimit.CANCEL else {}
+    may_wait = policy is OnHardLimit.PAUSE or (policy is OnHardLimit.CANCEL and not spent)
+    deadlocked = [
+        name
+        for name in exceeded
+        if may_wait and wanted.get(name) and not fits(budget, lasting, name, with_held[name])
     ]
-    spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, needed.get(name, 0))]
-    dimension = (too_large or spent or exceeded)[0]
-    action = OnHardLimit.DENY if too_large else budget.on_hard_limit
-    if action is OnHardLimit.CANCEL and not spent:
-        action = OnHardLimit.PAUSE
+    dimension = (too_large or deadlocked or spent or exceeded)[0]
+    action = OnHardLimit.DENY if too_large or deadlocked else OnHardLimit.PAUSE if may_wait else policy
     (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
-    amount = report.deltas.get(dimension, 0)
-    if action is OnHardLimit.PAUSE and amount > budget.largest_wanted.get(dimension, -1):
-        work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
+    if action is OnHardLimit.PAUSE:
+        stall(work, usage, enclosing)
+        if (amount := wanted.get(dimension, 0)) > budget.largest_wanted.get(dimension, -1):
+            work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
     return OverLimit(
         name=budget.name or budget.budget_id,
         dimension=dimension,
         current_usage=usage.usage.get(dimension, 0),
         hard_limit=budget.hard_limits[dimension],
         on_hard_limit=action,
+        held=held.get(dimension, 0) if may_wait and not too_large else 0,
     )
 
 
 def _wake_refused(work: Work, budget: Budget, usage: BudgetUsage) -> None:
     """Schedule a wake-up of a budget's waiting executions if one of their reservations can no longer fit.
 
-    This applies only if ``on_hard_limit`` is ``CANCEL``. A reservation can no longer fit if settled spending
-    alone leaves too little headroom for it.
+    This applies only if ``on_hard_limit`` is ``CANCEL``. A reservation may no longer fit if settled spending
+    and stalled reservations leave too little headroom for it.
     """
     if budget.on_hard_limit is OnHardLimit.CANCEL and not all(
-        fits_once_settled(budget, usage, name, amount) for name, amount in budget.largest_wanted.items()
+        fits_once_settled(budget, usage, name, amount + usage.stalled.get(name, 0))
+        for name, amount in budget.largest_wanted.items()
     ):
         budget = work.edit(budget)
         budget.waking_at = work.now
@@ -361,7 +379,7 @@ def _mark_spent(
         if reservation.reservation_id not in kept:
             # A budget that is split is below its soft limits.
             before = settled_usage(usage) if isinstance(usage, BudgetUsage) else {}
-            usage.reserved = net(usage.reserved, negated(reservation.amounts))
+            _unreserve(usage, reservation)
             if isinstance(usage, BudgetUsage):
                 warn_of_soft_limits(work, budget, ledger.spender, usage, before)
     ledger.reservations = tuple(

@@ -31,6 +31,8 @@ def _reserve_usage(draw: Draw) -> ReserveUsageArgs:
         is_lasting=draw.chance(0.3),
         is_forced=draw.chance(0.1),
         own_amounts=_amounts(draw) if draw.chance(0.2) else {},
+        block_id=draw.pick(("", "outer")),
+        enclosing_block_ids=draw.pick(((), ("outer",))),
     )
 
 

@@ -1,0 +1,175 @@
+"""Reservations that are held while other work waits: no deadlock, and no spending in an uncounted period."""
+
+import pytest
+
+from flowfabric import FlowFabric, Task, errors
+from flowfabric.audit import audit
+from flowfabric.testing import simulate
+
+ff = FlowFabric("memory://")
+billed = []
+bodies = []
+waiting_policies = pytest.mark.parametrize("policy", ["pause", "cancel"])
+
+
+@pytest.fixture
+async def sim(ff_store_url):
+    billed.clear()
+    async with simulate(ff, url=ff_store_url) as simulation:
+        yield simulation
+        await simulation.settle()
+        assert (await audit(ff.engine)).violations == ()
+
+
+async def pay(task, tokens):
+    async with task.reserve(tokens=tokens):
+        billed.append(tokens)
+
+
+@ff.handler
+async def ask(task: Task, tokens: int) -> str:
+    try:
+        await task.step("ask", pay, task, tokens)
+    except errors.BudgetExceeded as error:
+        return str(error)
+    return "paid"
+
+
+@ff.handler
+async def delegate(task: Task, tokens: int) -> str:
+    return await task.call(ask, tokens)
+
+
+@ff.handler
+async def agent(task: Task, body: int):
+    return await bodies[body](task)
+
+
+async def start(body, budgets=("team",)):
+    bodies.append(body)
+    return await ff.submit(agent, len(bodies) - 1, budgets=budgets)
+
+
+async def team(policy="deny"):
+    return await ff.create_budget("team", hard={"tokens": 100}, on_hard_limit=policy)
+
+
+async def used(budget):
+    return (await budget.status()).usage.get("tokens", 0)
+
+
+def holding(tokens, inner, cost=0):
+    """Return a handler that reserves, waits for a signal, and then does the inner work."""
+
+    async def body(task):
+        async with task.reserve(tokens=tokens) as spent:
+            await task.step("begin", int)
+            await task.wait_for_signal("go")
+            spent.settle(tokens=cost)
+            return await inner(task)
+
+    return body
+
+
+async def nothing(_task):
+    return "done"
+
+
+async def by_submit(task, tokens):
+    return await (await task.submit(ask, tokens)).result()
+
+
+async def by_map(task, tokens):
+    return (await task.map(ask, [tokens]))[0]
+
+
+WAYS = {
+    "step": ask.function,
+    "call": lambda task, tokens: task.call(ask, tokens),
+    "grandchild": lambda task, tokens: task.call(delegate, tokens),
+    "submit": by_submit,
+    "map": by_map,
+}
+
+
+async def go(sim, *runs):
+    for run in runs:
+        await sim.advance(1)
+        await run.signal("go")
+    await sim.advance(1)
+
+
+@waiting_policies
+@pytest.mark.parametrize("way", ["call", "grandchild", "submit", "map"])
+async def test_a_child_does_not_wait_for_the_block_that_submitted_it(sim, policy, way):
+    await team(policy)
+    run = await start(holding(70, lambda task: WAYS[way](task, 40)))
+    await go(sim, run)
+    assert await run.state() == "completed"
+    assert "70 tokens are held" in await run.result()
+    assert billed == []
+
+
+@waiting_policies
+async def test_a_child_waits_for_a_block_in_another_branch_of_its_parent(sim, policy):
+    async def later(task):
+        await task.sleep(0.1)
+        return await task.call(ask, 40)
+
+    await team(policy)
+    run = await start(lambda task: task.gather(holding(70, nothing)(task), later(task)))
+    await go(sim, run)
+    assert await run.result() == ["done", "paid"]
+
+
+@waiting_policies
+@pytest.mark.parametrize("way", WAYS)
+async def test_runs_that_hold_a_block_do_not_wait_for_each_other(sim, policy, way):
+    await team(policy)
+    first, second = [await start(holding(40, lambda task: WAYS[way](task, 30))) for _ in range(2)]
+    await go(sim, first, second)
+    assert [await first.state(), await second.state()] == ["completed"] * 2
+    assert await first.result() == "paid"
+    assert "80 tokens are held" in await second.result()
+
+
+@waiting_policies
+@pytest.mark.parametrize("way", WAYS)
+async def test_runs_that_hold_a_block_wait_for_a_block_that_can_end(sim, policy, way):
+    await team(policy)
+    other = await start(holding(50, nothing))
+    runs = [await start(holding(20, lambda task: WAYS[way](task, 25))) for _ in range(2)]
+    await go(sim, *runs)
+    assert billed == []
+    await go(sim, other)
+    assert [await run.result() for run in runs] == ["paid"] * 2
+
+
+@waiting_policies
+async def test_a_run_without_a_block_waits_for_blocks_that_are_waiting(sim, policy):
+    await team(policy)
+    other = await start(holding(45, nothing))
+    holder = await start(holding(50, lambda task: task.call(ask, 10)))
+    await go(sim, holder)
+    plain = await ff.submit(ask, 60, budgets=["team"])
+    await go(sim, other)
+    assert [await holder.result(), await plain.result()] == ["paid"] * 2
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_blocks_stop_waiting_when_other_spending_takes_the_room_of_a_cancel_budget(sim, way):
+    await team("cancel")
+    other = await start(holding(25, nothing, cost=25))
+    runs = [await start(holding(35, lambda task: WAYS[way](task, 20))) for _ in range(2)]
+    await go(sim, *runs, other)
+    assert [await run.state() for run in runs] == ["completed"] * 2
+    assert "70 tokens are held" in "".join([await run.result() for run in runs])
+
+
+async def test_a_block_that_has_ended_is_no_longer_held(sim):
+    await team("pause")
+    for _ in range(2):
+        other = await start(holding(40, nothing))
+        run = await start(holding(55, lambda task: task.call(ask, 10)))
+        await go(sim, run, other)
+        assert await run.result() == "paid"
