@@ -293,9 +293,9 @@ async def test_an_open_submitter_does_not_prevent_a_deletion_and_keeps_a_result_
     assert await run.result() == ["read", "gone"]
 
 
-async def join_a_flow(ff, execution_id):
+async def join_a_flow(ff, execution_id, first=0):
     """Add an execution to a new flow in its partition, as a control-plane client may."""
-    ids = (str(uuid.UUID(int=number)) for number in itertools.count())
+    ids = (str(uuid.UUID(int=number)) for number in itertools.count(first))
     flow_id = next(one for one in ids if partition_of(flow_identity(one)) == partition_of(execution_id))
     await ff.engine.execute(CreateFlowArgs(flow_id=flow_id, flow_kind="dag", namespace=ff.namespace))
     await ff.engine.execute(AddExecutionToFlowArgs(flow_id=flow_id, execution_id=execution_id))
@@ -316,6 +316,27 @@ async def test_a_run_that_joins_a_flow_after_the_check_is_not_deleted(ff, sim, m
     with pytest.raises(errors.ExecutionNotEligible, match="Delete the flow"):
         await run.delete()
     assert await run.result() == MARKER
+
+
+@everywhere
+@pytest.mark.parametrize("count", [2, 3])
+async def test_flows_that_hold_each_others_children_are_deleted_in_turn(ff, sim, count):
+    parent_ids = [f"{{fp:7}}:{uuid.uuid4()}" for _ in range(count)]
+    for parent_id in parent_ids:
+        await ff.submit("part", {"text": MARKER + parent_id[-8:], "depth": 1}, execution_id=parent_id)
+    await sim.settle()
+    flow_ids = [await join_a_flow(ff, one, first=10_000 * n) for n, one in enumerate(parent_ids)]
+    for flow_id, parent_id in zip(flow_ids[1:] + flow_ids[:1], parent_ids, strict=True):
+        [child] = [one async for one in ff.runs(tags={"person": MARKER + parent_id[-8:]})]
+        await ff.engine.execute(AddExecutionToFlowArgs(flow_id=flow_id, execution_id=child.execution_id))
+    await sim.settle()
+    with pytest.raises(errors.ExecutionNotEligible, match=f"Delete the flow {flow_ids[1]} too"):
+        await ff.engine.execute(DeleteFlowArgs(flow_id=flow_ids[0]))
+    for flow_id in reversed(flow_ids[1:]):
+        await ff.engine.execute(DeleteFlowArgs(flow_id=flow_id))
+    await sim.advance(600)
+    assert await ff.runs().count() == 0
+    assert await traces(sim) == []
 
 
 @everywhere

@@ -111,8 +111,14 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
             raise errors.FlowNotFound(flow_id=args.flow_id)
         return ExecutionsDeleted(executions=deleted)
     count = 0
+    keepers: dict[str, Execution] = {}
     async for ids in _member_pages(engine, flow):
-        count += await _require_ended(engine, await load_executions(engine, ids, None), "a member")
+        members = await load_executions(engine, ids, None)
+        count += await _require_ended(engine, members, "a member", keepers)
+    for keeper_id, member in keepers.items():
+        # Flows that keep each other could never be deleted, unless one of them is marked first.
+        if not (flow.is_deleted or await _is_kept_by(engine, keeper_id, args.flow_id, set())):
+            raise in_flow(member)
     _require_erasable_events(engine)
     if not args.dry_run:
         beginning = BeginFlowDeletionArgs(flow_id=args.flow_id, reason=args.reason, tree_size=count)
@@ -120,7 +126,12 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
         if not await _finish_flow(engine, flow.identity, envelope):
             async for ids in _member_pages(engine, flow):
                 for member in await load_all(engine.store, Execution, ids):
-                    unwrap(await _kept_by_flow(engine, member))
+                    if (refusal := await _kept_by_flow(engine, member)) is not None:
+                        raise errors.ExecutionNotEligible(
+                            f"The flow is deleted, except for descendants in another flow. Delete the flow "
+                            f"{refusal.details['flow_id']} too.",
+                            **refusal.details,
+                        )
         if flow.is_deleted:
             count = await _deleted_before(engine, envelope, flow_id=args.flow_id) or count
     return ExecutionsDeleted(executions=count)
@@ -160,14 +171,21 @@ async def _require_deletable(
     return await _require_ended(engine, [execution], "")
 
 
-async def _require_ended(engine: Context, roots: Sequence[Execution], role: str) -> int:
-    """Count the members of trees, and raise if one is open, has an open reader or is in another flow."""
+async def _require_ended(
+    engine: Context, roots: Sequence[Execution], role: str, keepers: dict[str, Execution] | None = None
+) -> int:
+    """Count the members of trees, and raise if one is open, has an open reader or is in another flow.
+
+    If ``keepers`` is given, another flow is no error: it is entered there by its id, with one such member.
+    """
     count = 0
     for root in roots:
         async for member in walk_tree(engine, root):
             count += 1
-            if member.flow_id not in (None, root.flow_id):
-                raise in_flow(member)
+            if member.flow_id is not None and member.flow_id != root.flow_id:
+                if keepers is None:
+                    raise in_flow(member)
+                keepers.setdefault(member.flow_id, member)
             if not is_terminal(member):
                 owner_id = member.parent_id or member.hook_of
                 raise not_ended(member, role if member is root else f"which belongs to {owner_id}")
@@ -175,6 +193,22 @@ async def _require_ended(engine: Context, roots: Sequence[Execution], role: str)
                 if not is_terminal(reader):
                     raise not_ended(reader, f"which still reads from {member.execution_id}")
     return count
+
+
+async def _is_kept_by(engine: Context, flow_id: str, keeper_id: str, seen: set[str]) -> bool:
+    """Return whether a flow's deletion needs that of another, directly or through further flows."""
+    flow = await load_one(engine.store, Flow, flow_identity(flow_id))
+    if flow is None or flow_id in seen:
+        return False
+    seen.add(flow_id)
+    async for ids in _member_pages(engine, flow):
+        for root in await load_all(engine.store, Execution, ids):
+            async for member in walk_tree(engine, root):
+                if member.flow_id == keeper_id or (
+                    member.flow_id is not None and await _is_kept_by(engine, member.flow_id, keeper_id, seen)
+                ):
+                    return True
+    return False
 
 
 async def _kept_by_flow(engine: Context, execution: Execution) -> errors.ExecutionNotEligible | None:
