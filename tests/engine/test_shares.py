@@ -95,6 +95,7 @@ USERS = {
     "core/rules/budgets/manage.py": "gathers and adds up",
     "core/rules/budgets/reservations.py": "counts in shares and gathers",
     "core/rules/budgets/settings.py": "gathers",
+    "core/rules/budgets/stalls.py": "is given gathered usage, which is not split while any is stalled",
     "core/rules/budgets/usage.py": "counts in shares, gathers and adds up",
     "core/rules/children.py": "counts in shares and gathers",
     "core/rules/flows/submit.py": "prefetches only",
@@ -332,6 +333,27 @@ async def test_a_settlement_makes_room_for_a_waiter_although_the_budget_is_conte
     for command in (waiting, settling) if is_refused_first else (settling, waiting):
         await twins.ask(command)
     assert await twins.split.state(waiter.execution_id) == ("waiting" if is_refused_first else "active")
+
+
+async def test_a_stalled_reservation_is_settled_although_the_budget_is_contended(twins):
+    await twins.ask(budget_creation(hard=1_000, on_hard_limit=OnHardLimit.PAUSE))
+    spender = await twins.claim(await twins.create())
+    account = {"execution_id": spender.execution_id, "budget_id": BUDGET_ID}
+
+    async def reserve(name, tokens, **fields):
+        fields |= {"reservation_id": name, "block_id": name, "amounts": {"tokens": tokens}}
+        return await twins.ask(ReserveUsageArgs(**account, **fields, fence=spender.fence))
+
+    await reserve("outer", 1)
+    await reserve("other", 995)
+    assert (await reserve("inner", 5, enclosing_block_ids=("outer",))).held == 1
+    await twins.ask(SettleUsageArgs(**account, reservation_id="other", spent={}))
+    await reserve("beside", 2)
+    await twins.ask(SettleUsageArgs(**account, reservation_id="outer", spent={}))
+    await reserve("tiny", 1)
+    await reserve("small", 1)
+    await reserve("next", 990)
+    assert (await reserve("last", 6, enclosing_block_ids=("small",))).held == 1
 
 
 async def test_failures_in_shares_are_forgotten_when_a_replayed_parent_resubmits_its_group(twins):
