@@ -353,7 +353,7 @@ async def test_a_stalled_reservation_is_settled_although_the_budget_is_contended
     await reserve("tiny", 1)
     await reserve("small", 1)
     await reserve("next", 990)
-    assert (await reserve("last", 6, enclosing_block_ids=("small",))).held == 1
+    assert (await reserve("last", 7, enclosing_block_ids=("small",))).held == 1
 
 
 async def test_failures_in_shares_are_forgotten_when_a_replayed_parent_resubmits_its_group(twins):

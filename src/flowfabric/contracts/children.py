@@ -115,8 +115,8 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """The name with its whole path, if ``name`` is its digest."""
     follows_state: bool = False
     """Whether the handler has read its lock's state, so that the entry may depend on it."""
-    block_ids: BlockIds = ()
-    """The ids of the ``reserve`` blocks inside which the children are submitted."""
+    block_ids: BlockIds | None = ()
+    """The ids of the ``reserve`` blocks in which the parent awaits the children, or None if it may never."""
 
     def validate(self) -> None:
         """Validate each child and the total input size, and check that the batch fits within the group."""

@@ -778,7 +778,7 @@ def check_budget(
         total.update(ledger.spent)
         reserved.update(ledger.reserved)
         for reservation in ledger.open_reservations:
-            stalled += Counter(reservation.amounts if reservation.is_stalled else {})
+            stalled += Counter(reservation.amounts if reservation.waiter_ids else {})
     if dict(stalled) != usage.stalled:
         yield "conservation", f"{usage.stalled} is stalled, but the ledgers add up to {dict(stalled)}"
     if dict(reserved) != usage.reserved:

@@ -75,10 +75,6 @@ async def nothing(_task):
     return "done"
 
 
-async def by_submit(task, tokens):
-    return await (await task.submit(ask, tokens)).result()
-
-
 async def by_map(task, tokens):
     return (await task.map(ask, [tokens]))[0]
 
@@ -87,7 +83,6 @@ WAYS = {
     "step": ask.function,
     "call": lambda task, tokens: task.call(ask, tokens),
     "grandchild": lambda task, tokens: task.call(delegate, tokens),
-    "submit": by_submit,
     "map": by_map,
 }
 
@@ -100,8 +95,8 @@ async def go(sim, *runs):
 
 
 @waiting_policies
-@pytest.mark.parametrize("way", ["call", "grandchild", "submit", "map"])
-async def test_a_child_does_not_wait_for_the_block_that_submitted_it(sim, policy, way):
+@pytest.mark.parametrize("way", ["call", "grandchild", "map"])
+async def test_a_child_does_not_wait_for_the_block_that_called_it(sim, policy, way):
     await team(policy)
     run = await start(holding(70, lambda task: WAYS[way](task, 40)))
     await go(sim, run)
@@ -173,3 +168,81 @@ async def test_a_block_that_has_ended_is_no_longer_held(sim):
         run = await start(holding(55, lambda task: task.call(ask, 10)))
         await go(sim, run, other)
         assert await run.result() == "paid"
+
+
+@waiting_policies
+async def test_a_submitted_child_waits_for_the_end_of_the_block(sim, policy):
+    async def body(task):
+        async with task.reserve(tokens=70) as spent:
+            child = await task.submit(ask, 40)
+            await task.sleep(5)
+            spent.settle(tokens=0)
+        return await child.result()
+
+    await team(policy)
+    assert await (await start(body)).result() == "paid"
+
+
+@waiting_policies
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_block_whose_wait_is_over_may_be_waited_for(sim, policy, way):
+    async def then_idle(task):
+        await WAYS[way](task, 10)
+        await task.wait_for_signal("go")
+
+    await team(policy)
+    other, first = await start(holding(45, nothing)), await start(holding(50, then_idle))
+    await go(sim, first, other)
+    second = await start(holding(20, lambda task: WAYS[way](task, 40)))
+    await go(sim, second, first)
+    assert await second.result() == "paid"
+
+
+@waiting_policies
+async def test_a_block_stays_held_while_one_of_its_children_still_waits(sim, policy):
+    await team(policy)
+    other = await start(holding(18, nothing))
+    first = await start(holding(40, lambda task: task.map(ask, [5, 30])))
+    second = await start(holding(40, lambda task: task.call(ask, 30)))
+    await go(sim, first, other, second)
+    assert await first.result() == ["paid"] * 2
+    assert "80 tokens are held" in await second.result()
+
+
+@waiting_policies
+async def test_a_block_that_holds_nothing_scarce_may_wait_for_a_waiting_block(sim, policy):
+    async def job(task):
+        async with task.reserve(jobs=1):
+            return await task.call(ask, 60)
+
+    await ff.create_budget("team", hard={"tokens": 100, "jobs": 10}, on_hard_limit=policy)
+    other, holder = (
+        await start(holding(45, nothing)),
+        await start(holding(50, lambda task: task.call(ask, 10))),
+    )
+    await go(sim, holder)
+    run = await start(job)
+    await go(sim, other)
+    assert await run.result() == "paid"
+
+
+@waiting_policies
+async def test_blocks_do_not_wait_for_each_other_in_two_dimensions(sim, policy):
+    def crossing(held, wanted):
+        async def inner(task):
+            async with task.reserve(**{wanted: 60}):
+                return "paid"
+
+        async def body(task):
+            async with task.reserve(**{held: 60}) as spent:
+                await task.step("begin", int)
+                await task.wait_for_signal("go")
+                spent.settle(**{held: 0})
+                return await task.step("inner", inner, task)
+
+        return body
+
+    await ff.create_budget("team", hard={"tokens": 100, "cents": 100}, on_hard_limit=policy)
+    runs = [await start(crossing("tokens", "cents")), await start(crossing("cents", "tokens"))]
+    await go(sim, *runs)
+    assert [await run.state() for run in runs] == ["completed", "failed"]

@@ -143,8 +143,8 @@ class UsageReservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     """
     block_id: str = ""
     """The id of the handler's ``reserve`` block, which is the same in every re-run."""
-    is_stalled: bool = False
-    """Whether a reservation inside that block has had to wait for the budget."""
+    waiter_ids: tuple[str, ...] = ()
+    """The reservations inside that block that wait for the budget. With any, this one is stalled."""
 
     @property
     def is_lasting(self) -> bool:

@@ -62,8 +62,8 @@ class ChildGroup(Record):
     """The time since which ``is_decided`` holds. Releases before format 4 did not store it."""
     steps: tuple[tuple[str, int], ...] = ()
     """The journal keys of the steps inside which the parent submitted the group."""
-    block_ids: tuple[str, ...] = ()
-    """The ids of the ``reserve`` blocks inside which the parent submitted the group."""
+    block_ids: tuple[str, ...] | None = ()
+    """The ids of the ``reserve`` blocks in which the parent awaits the group, or None if it may never."""
 
     @property
     def identity(self) -> str:

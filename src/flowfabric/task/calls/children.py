@@ -418,7 +418,7 @@ class Group:
                 role=str(Role.CHILDREN if self._entry_key == self.journal_key else Role.RESUBMISSION),
                 full_name=runtime.journal.full_name(self._entry_key),
                 follows_state=runtime.journal.has_read_state,
-                block_ids=open_block_ids(),
+                block_ids=open_block_ids() if self._is_awaited else None,
             )
             await runtime.begin()
             sending = asyncio.create_task(self._send(command), name="flowfabric children")

@@ -57,7 +57,7 @@ from flowfabric.core.rules.budgets.manage import (
     split_usage,
     stored_usage,
 )
-from flowfabric.core.rules.budgets.stalls import Enclosing, enclosing_reservations, held_while_waiting, stall
+from flowfabric.core.rules.budgets.stalls import EnclosingBlocks
 from flowfabric.core.rules.budgets.usage import (
     Deltas,
     Report,
@@ -146,8 +146,10 @@ def reserve_usage(work: Work, args: ReserveUsageArgs) -> ReserveUsageResult:
         ]
         if exceeded:
             report = Report(budget, args.execution_id, amounts)
-            enclosing = enclosing_reservations(work, budget, execution, args.enclosing_block_ids)
+            enclosing = EnclosingBlocks(work, budget, execution, args)
             return _refuse(work, report, usage, exceeded, own=args.own_amounts, enclosing=enclosing)
+    if isinstance(usage, BudgetUsage) and usage.stalled:
+        EnclosingBlocks(work, budget, execution, args).note_answer(usage)
     ledger = ledger_of(work, budget, args.execution_id)
     _mark_spent(work, budget, usage, ledger, _still_open(work, execution, ledger))
     _add_reservation(ledger, replace(reservation, amounts=amounts, block_id=args.block_id))
@@ -242,13 +244,19 @@ def _share_or_usage(work: Work, budget: Budget, deltas: Deltas) -> EscrowShare |
 def _unreserve(usage: EscrowShare | BudgetUsage, reservation: UsageReservation) -> None:
     """Subtract an open reservation from the reserved amounts. ``usage`` must be an editable copy."""
     usage.reserved = net(usage.reserved, negated(reservation.amounts))
-    if reservation.is_stalled:
+    if reservation.waiter_ids and any(reservation.amounts.values()):
         assert isinstance(usage, BudgetUsage)  # A budget with a stalled reservation is not split.
         usage.stalled = net(usage.stalled, negated(reservation.amounts))
 
 
 def _refuse(
-    work: Work, report: Report, usage: BudgetUsage, exceeded: list[str], *, own: Deltas, enclosing: Enclosing
+    work: Work,
+    report: Report,
+    usage: BudgetUsage,
+    exceeded: list[str],
+    *,
+    own: Deltas,
+    enclosing: EnclosingBlocks,
 ) -> OverLimit:
     """Apply the budget's ``on_hard_limit`` action to a reservation that would exceed a hard limit.
 
@@ -256,7 +264,7 @@ def _refuse(
     ``DENY`` too if the wait could be a deadlock.
     """
     budget, wanted, policy = report.budget, report.deltas, report.budget.on_hard_limit
-    held = dict(Counter(held_while_waiting(usage, enclosing)) | Counter(own))
+    held = dict(Counter(enclosing.unavailable(usage, exceeded)) | Counter(own))
     with_own, with_held = added(wanted, own), added(wanted, held)
     too_large = [name for name in exceeded if not fits(budget, {}, name, wanted.get(name, 0))]
     spent = [name for name in exceeded if not fits_once_settled(budget, usage, name, with_own.get(name, 0))]
@@ -271,10 +279,10 @@ def _refuse(
     dimension = (too_large or deadlocked or spent or exceeded)[0]
     action = OnHardLimit.DENY if too_large or deadlocked else OnHardLimit.PAUSE if may_wait else policy
     (refuse if action is OnHardLimit.CANCEL else note_refusal)(work, report, usage, dimension)
-    if action is OnHardLimit.PAUSE:
-        stall(work, usage, enclosing)
-        if (amount := wanted.get(dimension, 0)) > budget.largest_wanted.get(dimension, -1):
-            work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
+    (enclosing.note_wait if action is OnHardLimit.PAUSE else enclosing.note_answer)(usage)
+    amount = wanted.get(dimension, 0)
+    if action is OnHardLimit.PAUSE and amount > budget.largest_wanted.get(dimension, -1):
+        work.edit(budget).largest_wanted = {**budget.largest_wanted, dimension: amount}
     return OverLimit(
         name=budget.name or budget.budget_id,
         dimension=dimension,
