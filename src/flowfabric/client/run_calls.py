@@ -120,6 +120,9 @@ class RunCalls(Protocol):
     loop: asyncio.AbstractEventLoop
     execution_id: str
 
+    def note_result(self, value: Any, kind: Any) -> None:
+        """Take note of another run's decoded result, which the handler is about to receive."""
+
     async def call(
         self,
         sender: Sender,

@@ -244,6 +244,8 @@ class Run(Generic[T]):
             RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
         """
         result: T = result_of(view, self._result_type)
+        if (calls := handler_calls()) is not None:
+            calls.note_result(result, self._result_type)
         return result
 
     async def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:

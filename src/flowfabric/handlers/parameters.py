@@ -121,6 +121,10 @@ class Parameters:
             require_type(self._types[name], f"{label} of handler {kind!r}")
         self._has_warned = False
 
+    def known_type_of(self, name: str) -> Any:
+        """Return the type that an argument was decoded as, or ``Any`` if its annotation was not needed."""
+        return self._types.get(name if name in self.named else self.others or name, Any)
+
     def type_of(self, name: str) -> Any:
         """Return the type of an argument.
 

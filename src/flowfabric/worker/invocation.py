@@ -217,6 +217,8 @@ class Invocation:
                 if self.leased.has_codecs and self.leased.hides_values:
                     await self.leased.load_fingerprint_key()
                 runtime.arguments, runtime.dependencies = kept, self._provided
+                for name, value in () if is_new else kept.items():
+                    runtime.journal.note_received(value, handler.parameters.known_type_of(name))
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:

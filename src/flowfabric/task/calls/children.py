@@ -311,6 +311,7 @@ class Group:
             self._runtime.leased.hold_back(
                 f"the result of the child {self._kind!r} does not fit its type: {error}"
             )
+        self._runtime.journal.note_received(result, self.result_type)
         if (cleanups := self._runtime.journal.cleanups) is not None:
             cleanups.note_values(self.journal_key, [result])
         return result
@@ -381,7 +382,9 @@ class Group:
                 f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
                 "or take them from the handler's input or from a step's result"
             )
-        journal.guard.compare(self.journal_key, recorded, self._fingerprint)
+        journal.guard.compare(
+            self.journal_key, recorded, self._fingerprint, self._inputs, fingerprint_of_inputs
+        )
         if entry is not None and journal.correction is not None:
             journal.correction.compare(self.journal_key, self._fingerprint)
         return entry

@@ -122,7 +122,9 @@ class JournalledCalls:
             return await perform(RepeatableSender(runtime, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
             entry = journal.get(journal_key, role)
-            journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
+            journal.guard.compare(
+                journal_key, 0 if entry is None else entry.fingerprint, fingerprint, arguments
+            )
             if entry is not None:
                 if journal.correction is not None:
                     journal.correction.compare(journal_key, fingerprint)
@@ -149,6 +151,10 @@ class JournalledCalls:
             took_ms = round((self.loop.time() - began) * 1_000)
             await self._record(journal_key, role, value, took_ms=took_ms, fingerprint=fingerprint)
             return value
+
+    def note_result(self, value: Any, kind: Any) -> None:
+        """Take note of another run's decoded result, which the handler is about to receive."""
+        self._journal.note_received(value, kind)
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Journal a call that consists of a single command; see ``call``."""

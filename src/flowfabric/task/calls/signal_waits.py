@@ -331,4 +331,5 @@ async def _kept(
     """Return a received signal whose payload has the fields that it had in the first run."""
     is_new = not call.was_acted_on(entry)
     payload = await keep_payload(runtime, entry.signals[-1], signal.payload, payload_type, is_new=is_new)
+    runtime.journal.note_received(payload, payload_type)
     return replace(signal, payload=payload)

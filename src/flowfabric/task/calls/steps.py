@@ -111,7 +111,7 @@ async def run_step(
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
         entry = journal.find(journal_key, role)
-        journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint)
+        journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint, function)
         if entry is not None:
             if journal.correction is not None:
                 journal.correction.compare(journal_key, fingerprint)

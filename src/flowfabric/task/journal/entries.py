@@ -15,6 +15,7 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
+from flowfabric.task.journal.received_sets import ReceivedSets
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
 
@@ -38,6 +39,7 @@ class Entries:
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
         has_read_state: whether the handler has read the stored state of its lock.
+        received_sets: the sets that the handler has received, in a re-run.
     """
 
     has_read_state = False
@@ -47,6 +49,7 @@ class Entries:
         self.recorded = {(entry.name, entry.ordinal): entry for entry in entries}
         self.full_names: dict[str, str] = {}
         self.repeats_failures = False
+        self.received_sets = ReceivedSets() if self.recorded else None
         self._adopt_claim()
 
     def _adopt_claim(self) -> None:
@@ -84,11 +87,18 @@ class Entries:
     def value_of(self, entry: JournalEntry, returns: Any) -> Any:
         """Decode a recorded value. If the value has the wrong type, the execution is held back."""
         try:
-            return step_value(entry, returns)
+            value = step_value(entry, returns)
         except Undecodable as error:
             self.leased.hold_back(
                 f"the recorded result of step {entry.name!r} does not fit its type: {error}"
             )
+        self.note_received(value, returns)
+        return value
+
+    def note_received(self, value: Any, kind: Any) -> None:
+        """Take note of a value that was decoded as ``kind``, and that the handler is about to receive."""
+        if self.received_sets is not None:
+            self.received_sets.note(value, kind)
 
     def keep(self, entry: JournalEntry) -> JournalEntry:
         """Add a newly written entry to ``recorded``, so that later lookups in this run find it."""

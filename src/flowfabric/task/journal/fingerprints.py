@@ -65,7 +65,15 @@ _encode_plain: Final = msgspec.msgpack.Encoder(enc_hook=_only_plain).encode
 
 
 def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
-    """Return a step's fingerprint, and whether its function could mutate the fingerprinted arguments.
+    """Return a step's fingerprint, and whether its function could mutate the fingerprinted arguments."""
+    values = fingerprinted_values(function)
+    if function.args or function.keywords:
+        return digest_of(name, values), not _SCALARS.issuperset(map(type, values))
+    return digest_of(name, values), bool(values)
+
+
+def fingerprinted_values(function: functools.partial[Any]) -> list[Any]:
+    """Return the values that a step's fingerprint covers.
 
     A function without arguments is usually a lambda, so the strings and numbers in its closure are
     fingerprinted instead.
@@ -76,9 +84,8 @@ def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bo
         for cell in inner.__closure__ or ():
             with suppress(ValueError):  # a closure variable may not be assigned yet
                 values.append(cell.cell_contents)
-        closed_over = [value for value in values if type(value) in _SCALARS]
-        return digest_of(name, closed_over), bool(closed_over)
-    return digest_of(name, [*map(_head, arguments)]), not _SCALARS.issuperset(map(type, arguments))
+        return [value for value in values if type(value) in _SCALARS]
+    return [*map(_head, arguments)]
 
 
 def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:

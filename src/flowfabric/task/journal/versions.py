@@ -1,12 +1,13 @@
 """Detecting handler code that does not match its journal.
 
-There are two symptoms:
+There are three symptoms:
 
 - A new call would start before a recorded step is reached. This suggests a renamed, removed or moved step,
   and continuing could repeat its effect. Each branch is checked separately. Code inside a step is not
   checked, since it may differ between tries.
 - A recorded result was returned to a call with different arguments, and the recorded arguments appear under
   another journal key.
+- A recorded call is given another item of a recorded set; see ``received_sets``.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ import logging
 import time
 from collections import defaultdict, deque
 from contextlib import suppress
-from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import Undecodable
 from flowfabric.core import roles
@@ -25,11 +26,12 @@ from flowfabric.core.roles import Role, role_of
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import label_of
+from flowfabric.task.journal.fingerprints import digest_of, fingerprinted_values
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.core.roles import JournalKey
@@ -80,7 +82,7 @@ class JournalGuard:
         self.has_read_run_state = False
         self.failed_cleanups: Mapping[str, Container[int]] = {}
         self._leased, self._full_names = journal.leased, journal.full_names
-        self._entries = entries
+        self._entries, self._sets = entries, journal.received_sets
         self._ordinals = ordinals
         self._version = version
         self._misdelivered: dict[int, JournalKey] = {}
@@ -91,7 +93,7 @@ class JournalGuard:
 
     def release(self) -> None:
         """Drop the entries, because the run has ended."""
-        self._entries = ()
+        self._entries, self._sets = (), None
 
     @property
     def is_other_version(self) -> bool:
@@ -102,11 +104,19 @@ class JournalGuard:
         """Return whether unchanged code may take a different path than in earlier runs."""
         return self.has_read_run_state and not self.is_other_version
 
-    def compare(self, journal_key: JournalKey, recorded: int, current: int) -> None:
+    def compare(
+        self,
+        journal_key: JournalKey,
+        recorded: int,
+        current: int,
+        arguments: Any,
+        digest: Callable[[str, Any], int] = digest_of,
+    ) -> None:
         """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
 
         Different arguments alone do not prove a mismatch, since arguments such as timestamps, ids or an LLM
-        prompt may legitimately change.
+        prompt may legitimately change. ``arguments`` is a step's function, or else the values that
+        ``digest`` turns into the fingerprint.
 
         Raises:
             HeldBackInterrupt: recorded results have been returned to the wrong calls.
@@ -126,6 +136,25 @@ class JournalGuard:
             )
         if recorded:
             self._misdelivered[recorded] = journal_key
+            self._require_same_pick(journal_key, recorded, arguments, digest)
+
+    def _require_same_pick(
+        self, journal_key: JournalKey, recorded: int, arguments: Any, digest: Callable[[str, Any], int]
+    ) -> None:
+        """Hold the execution back if a call differs from its record only in an item of a received set.
+
+        After a corrected input the set itself may differ, and a handler may pick by its attempt's number.
+        """
+        if self._sets is None or self.correction is not None or self.has_read_run_state:
+            return
+        values = fingerprinted_values(arguments) if isinstance(arguments, partial) else arguments
+        for picks in self._sets.with_other_picks(values):
+            if self._leased.stored_fingerprint(digest(journal_key[0], picks)) == recorded:
+                self._leased.hold_back(
+                    f"{self._shown(journal_key)} is given another item of a set than it was recorded with, "
+                    "because the order of a set differs between processes. Sort the set before you iterate "
+                    "over it or pick from it"
+                )
 
     async def verify(self, journal_key: JournalKey, role: Role, branch: Branch, *, is_wait: bool) -> None:
         """Check that no recorded step was skipped before a new call starts.
