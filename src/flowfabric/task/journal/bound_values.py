@@ -35,8 +35,9 @@ from types import (
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from flowfabric.codec.json_form import fields_of
+from flowfabric.codec.json_form import field_keys, fields_of
 from flowfabric.handlers import BoundCall
+from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -100,11 +101,11 @@ class Sources:
             if id(value) in parts or any(value is common for common in (None, False, True, 0, 1, "", ())):
                 continue
             parts[id(value)] = value
-            if isinstance(value, _MAPPINGS):
+            if is_a(value, _MAPPINGS):
                 pending += (*value, *value.values())
-            elif isinstance(value, _SEQUENCES + _SETS):
+            elif is_a(value, _SEQUENCES + _SETS):
                 pending += value
-            elif not isinstance(value, (*SCALARS, type, ModuleType)):
+            elif not is_a(value, (*SCALARS, type, ModuleType)):
                 pending += (record_fields(value) or attributes_of(value)).values()
         return parts
 
@@ -127,7 +128,7 @@ class _Writer:
         """The objects that are not looked into: the shared ones, and those that enclose the current one."""
 
     def text(self, value: Any) -> str:
-        if isinstance(value, SCALARS) or type(value).__module__ in _ADDRESS_MODULES:
+        if is_a(value, SCALARS) or type(value).__module__ in _ADDRESS_MODULES:
             return f"{value:x}" if type(value) is int else f"{type(value).__name__} {str(value)!r}"
         if id(value) in self._names:
             return self._names[id(value)]
@@ -138,11 +139,11 @@ class _Writer:
             del self._names[id(value)]
 
     def _composite(self, value: Any) -> str:
-        if isinstance(value, _SEQUENCES):
+        if is_a(value, _SEQUENCES):
             return f"[{','.join(map(self.text, value))}]"
-        if isinstance(value, _SETS):
+        if is_a(value, _SETS):
             return f"{{{','.join(sorted(map(self.text, value)))}}}"
-        if isinstance(value, _MAPPINGS):
+        if is_a(value, _MAPPINGS):
             return (
                 f"{{{','.join(sorted(f'{self.text(key)}:{self.text(one)}' for key, one in value.items()))}}}"
             )
@@ -150,20 +151,20 @@ class _Writer:
 
     def _parts_of(self, value: Any) -> list[Any]:
         """Return the values that stand for a callable or an object."""
-        if isinstance(value, functools.partial):
+        if is_a(value, functools.partial):
             return [value.func, value.args, value.keywords]
-        if isinstance(value, MethodType):
+        if is_a(value, MethodType):
             return [value.__self__, value.__func__]
         # The object of a built-in method, as in `undone.append`, is what it changes.
-        if isinstance(value, (BuiltinMethodType, type, ModuleType)):
+        if is_a(value, (BuiltinMethodType, type, ModuleType)):
             return [value.__name__]
-        if isinstance(value, FunctionType):
+        if is_a(value, FunctionType):
             closure, paths = closure_of(value), closure_paths(value.__code__)
             used = [follow(closure[name], path, self._is_shared) for name, *path in paths if name in closure]
             # The handler's own module may be `__main__` in one worker only.
             module = "" if value.__module__ == self._shared.get("__name__") else value.__module__
             return [module, value.__name__, used, value.__defaults__, value.__kwdefaults__]
-        return [value.arguments] if isinstance(value, BoundCall) else self._contents_of(value)
+        return [value.arguments] if is_a(value, BoundCall) else self._contents_of(value)
 
     def _contents_of(self, value: Any) -> list[Any]:
         """Return a record's fields, or another object's class and the parts of the input that it holds."""
@@ -183,7 +184,7 @@ class _Writer:
         return {
             id(member): f"{name}.{attribute}"
             for name, value in self._shared.items()
-            if not isinstance(value, (type, FunctionType)) and name not in sys.stdlib_module_names
+            if not is_a(value, (type, FunctionType)) and name not in sys.stdlib_module_names
             for attribute, member in attributes_of(value).items()
         }
 
@@ -220,10 +221,17 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 
 def record_fields(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a record, such as a dataclass, or None for any other value."""
-    if isinstance(value, SimpleNamespace):
+    """Return the fields of a record, such as a dataclass, or None for any other value. Load none."""
+    if is_a(value, SimpleNamespace):
         return vars(value)
+    if is_orm_row(value) and (keys := field_keys(type(value))) is not None:
+        return {name: field for name, field in vars(value).items() if name in keys}
     return fields_of(value)
+
+
+def is_orm_row(value: Any) -> bool:
+    """Return whether a value is mapped by SQLAlchemy, which loads a field that has expired when it is read."""
+    return hasattr(type(value), "_sa_class_manager")
 
 
 def closure_of(function: Any) -> dict[str, Any]:

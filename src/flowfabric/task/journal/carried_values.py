@@ -18,9 +18,11 @@ from flowfabric.task.journal.bound_values import (
     closure_of,
     closure_paths,
     follow,
+    is_orm_row,
     record_fields,
 )
 from flowfabric.task.journal.fingerprints import digest_of, value_digest
+from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.bound_values import Sources
@@ -61,11 +63,11 @@ class _Collector:
         self.objects: list[Any] = []
 
     def add(self, value: Any, depth: int) -> None:
-        if isinstance(value, (MethodType, BuiltinMethodType)):
+        if is_a(value, (MethodType, BuiltinMethodType)):
             self._add_object(value.__self__)
         elif self._is_shared(value):
             self._add_object(value)
-        elif isinstance(value, (FunctionType, functools.partial)):
+        elif is_a(value, (FunctionType, functools.partial)):
             for part in self._parts_of(value) if depth else ():
                 self.add(part, depth - 1)
         elif _is_data(value):
@@ -74,7 +76,7 @@ class _Collector:
             self._add_object(value)
 
     def _is_shared(self, value: Any) -> bool:
-        return id(value) in self._names and not isinstance(value, SCALARS)
+        return id(value) in self._names and not is_a(value, SCALARS)
 
     def _parts_of(self, function: FunctionType | functools.partial[Any]) -> list[Any]:
         if isinstance(function, functools.partial):
@@ -84,7 +86,7 @@ class _Collector:
         closure = closure_of(function)
         # The variables of a decorator or of the engine are their own state, apart from the wrapped function.
         if hasattr(function, "__wrapped__") or str(function.__module__).startswith("flowfabric."):
-            return [one for one in closure.values() if isinstance(one, (FunctionType, MethodType))]
+            return [one for one in closure.values() if is_a(one, (FunctionType, MethodType))]
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         outer = {name for name, cell in cells if id(cell) in self._shared_cells}
         used = [
@@ -97,10 +99,10 @@ class _Collector:
     def _add_object(self, value: Any) -> None:
         if self._is_shared(value):
             self.objects.append(self._names[id(value)])
-        elif not (isinstance(value, (type, ModuleType)) or type(value).__module__.startswith("flowfabric.")):
-            own = [one for one in attributes_of(value).values() if isinstance(one, SCALARS)]
+        elif not (is_a(value, (type, ModuleType)) or type(value).__module__.startswith("flowfabric.")):
+            own = [one for one in attributes_of(value).values() if is_a(one, SCALARS)]
             self.objects.append([type(value).__name__, *map(value_digest, own)])
 
 
 def _is_data(value: Any) -> bool:
-    return isinstance(value, SCALARS + _COLLECTIONS) or record_fields(value) is not None
+    return is_a(value, SCALARS + _COLLECTIONS) or (record_fields(value) is not None and not is_orm_row(value))

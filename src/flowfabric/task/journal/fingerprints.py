@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from flowfabric.handlers import BoundCall
+from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -47,7 +48,7 @@ class Purpose(NamedTuple):
 
 def _plain(value: Any) -> Any:
     """Return a Pydantic model's fields or a bound call's input, or None for an object such as a client."""
-    if isinstance(value, BoundCall):
+    if is_a(value, BoundCall):
         is_plain = value.handler.parameters.is_plain(value.arguments)
         return next(iter(value.arguments.values()), None) if is_plain else value.arguments
     return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
@@ -139,7 +140,7 @@ def _binds_values(function: Any) -> bool:
     if isinstance(function, FunctionType):
         return bool(function.__closure__ or (function.__defaults__ and "<" in function.__qualname__))
     owner = getattr(function, "__self__", function)
-    return not isinstance(owner, (type, ModuleType))
+    return not is_a(owner, (type, ModuleType))
 
 
 def values_of(arguments: Any) -> Sequence[Any]:
@@ -169,13 +170,15 @@ def value_digest(value: Any) -> int:
 
 
 def _text(value: Any) -> Any:
-    return str(value) if isinstance(value, PurePath) else value
+    return str(value) if is_a(value, PurePath) else value
 
 
 def function_digest(call: functools.partial[Any]) -> int:
     """Return a digest that tells a step's function from others, and survives the edits of a deployment."""
     # A function among the arguments may be the one that does the work, as with `asyncio.to_thread`.
-    passed = [one for one in call.args if inspect.isroutine(one) or isinstance(one, functools.partial)]
+    passed = [
+        one for one in call.args if callable(one) and (inspect.isroutine(one) or is_a(one, functools.partial))
+    ]
     return digest_of("function", [*map(_identity, (call.func, *passed))])
 
 
@@ -189,9 +192,9 @@ def fingerprint_of_branches(name: str, branches: Sequence[Any]) -> int:
         parts.append(branch.__qualname__)
         is_own = str(branch.cr_frame and branch.cr_frame.f_globals.get("__name__")).startswith("flowfabric.")
         for value in inspect.getcoroutinelocals(branch).values():
-            if isinstance(value, (FunctionType, functools.partial)):
+            if is_a(value, (FunctionType, functools.partial)):
                 parts.append(_identity(value))
-            elif not (is_own and isinstance(value, (int, float, timedelta, datetime))):
+            elif not (is_own and is_a(value, (int, float, timedelta, datetime))):
                 # A call of `task` that has its journal key already is identified by it.
                 parts.append(digest_of(name, [_head(inspect.getattr_static(value, "journal_key", value))]))
     return digest_of(name, parts)
@@ -210,7 +213,7 @@ def _identity(function: Any, depth: int = _DEPTH_MAX) -> list[Any]:
         parts += [code.co_names, code.co_freevars, [one for one in code.co_consts if type(one) in _SCALARS]]
     for cell in (depth and function.__closure__) or ():
         with suppress(ValueError):  # a closure variable may not be assigned yet
-            if isinstance(cell.cell_contents, (FunctionType, MethodType)):
+            if is_a(cell.cell_contents, (FunctionType, MethodType)):
                 parts.append(_identity(cell.cell_contents, depth - 1))
     return parts
 

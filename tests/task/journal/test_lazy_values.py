@@ -1,0 +1,69 @@
+"""Comparing a call's values runs none of their code, so it loads no lazy object and no expired row."""
+
+import pytest
+from django.utils.functional import SimpleLazyObject
+from sqlalchemy import create_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
+
+from flowfabric import Task
+from tests.task.journal.failing_steps import failing
+
+
+class Base(MappedAsDataclass, DeclarativeBase):
+    pass
+
+
+class Job(Base):
+    __tablename__ = "job"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+def expired_row(_loads):
+    database = create_engine("sqlite://")
+    Base.metadata.create_all(database)
+    with Session(database) as session:
+        session.add(job := Job(1))
+        session.commit()
+    database.dispose()
+    return job
+
+
+def lazy_object(loads):
+    return SimpleLazyObject(lambda: loads.append("loaded"))
+
+
+class Service:
+    def __init__(self, value):
+        self.value = value
+
+    def release(self, number):
+        pass
+
+
+def ignore(*_values):
+    pass
+
+
+CALLS = {
+    "closure": lambda value: (lambda: ignore(value),),
+    "attribute in a closure": lambda value: (lambda number: number or value.id, 7),
+    "argument": lambda value: (ignore, value),
+    "method": lambda value: (Service(value).release, 7),
+}
+
+
+@pytest.mark.parametrize("make", [expired_row, lazy_object])
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("use", ["step", "on_rollback"])
+async def test_a_cleanup_does_not_load_its_values(ff, sim, did, *, make, call, use):
+    charge = failing(1)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        try:
+            await task.step("charge", charge)
+        finally:
+            await getattr(task, use)("release", *CALLS[call](make(did)))
+
+    await (await ff.submit(order)).result()
+    assert did == []
