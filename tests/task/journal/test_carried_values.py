@@ -1,11 +1,15 @@
 """A retry does not take the record of a call whose closure or object held other values."""
 
 import functools
+from collections import deque
+from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import Task
+from flowfabric import FlowFabric, Task
 from tests.simulations import everywhere
 from tests.task.journal.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
@@ -128,3 +132,99 @@ async def test_a_changed_scalar_in_a_closure_is_held_back(ff, sim, did, kind):
 
     assert await is_held_back(sim, await ff.submit(order))
     assert did == [kind(1)]
+
+
+@pytest.mark.parametrize(
+    "make", [deque, lambda items: dict.fromkeys(map(len, items)), lambda items: [Path(items[-1])]]
+)
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_any_collection_in_a_closure_is_compared(ff, sim, did, make, has_changed):
+    charge = failing(1)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        [outcome] = await task.map(charge, [1], return_exceptions=True)
+        files = make(["reminder", "invoice"] if outcome is None and has_changed else ["reminder"])
+        await task.step("send", lambda: did.append(files))
+        if outcome is not None:
+            raise outcome
+
+    assert await is_held_back(sim, await ff.submit(order)) is has_changed
+    assert len(did) == 1
+
+
+@dataclass
+class Api:
+    requests: int = 0
+
+    def release(self):
+        self.requests += 1
+
+
+@pytest.mark.parametrize("holder", [dict, SimpleNamespace, lambda eu: [eu]])
+async def test_a_client_from_a_shared_collection_may_change(ff, sim, holder):
+    charge, clients = failing(1), holder(eu=Api())
+
+    def find():
+        return clients["eu"] if holder is dict else clients.eu if holder is SimpleNamespace else clients[0]
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        assert clients
+        api = find()
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", lambda: api.release())
+
+    await (await ff.submit(order)).result()
+    assert find().requests == 1
+
+
+async def test_names_in_another_order_are_the_same_data(ff, sim, did):
+    charge, orders = failing(1), iter([["ann", "bo"], ["bo", "ann"]])
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        names = next(orders)
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", lambda: did.extend(names))
+
+    await (await ff.submit(order)).result()
+    assert did == ["ann", "bo"]
+
+
+async def test_a_deployment_may_use_more_variables_inside_a_cleanup(ff, sim, did):
+    charge, later = failing(1), FlowFabric()
+
+    @ff.handler(name="order", retries=1, backoff=60)
+    async def before(task: Task):
+        seats = [1, 2]
+
+        def release():
+            did.append(seats)
+
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", release)
+
+    @later.handler(name="order", retries=1)
+    async def after(task: Task):
+        seats, context = [1, 2], {"flight": 7}
+
+        def release():
+            did.append(seats if context else len(seats))
+
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", release)
+
+    run = await ff.submit(before)
+    await sim.settle()
+    await sim.deploy(later)
+    await sim.advance(600)
+    assert (await run.state(), did) == ("completed", [[1, 2]])

@@ -7,6 +7,10 @@ although the call is the same, so a difference holds the execution back, and nev
 from __future__ import annotations
 
 import functools
+import hashlib
+from collections import deque
+from contextlib import suppress
+from itertools import islice
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,74 +31,92 @@ from flowfabric.util.classes import is_a
 if TYPE_CHECKING:
     from flowfabric.task.journal.bound_values import Sources
 
-_COLLECTIONS: Final = (list, tuple, dict, set, frozenset)
+_COLLECTIONS: Final = (list, tuple, dict, set, frozenset, deque)
 _DEPTH_MAX: Final = 4
+_MEMBERS_MAX: Final = 100
+"""The number of members of a shared collection or object that are recognised as shared too."""
 
 
 class Carried(msgspec.Struct, frozen=True, array_like=True):
-    """The two digests of a step's values that its fingerprint does not cover.
+    """The digests of a step's values that its fingerprint does not cover.
 
     Attributes:
-        data: a digest of the plain data that its functions use, other than what exists outside the run.
+        data: the digests of the plain data that its functions use, other than what exists outside the run.
+            Each key is a digest of the name or the position under which a function has the value.
         objects: a digest of the names of the objects from outside the run, and of the other objects' scalar
             attributes. These may be a client's state, which differs in every run.
     """
 
-    data: int = 0
+    data: dict[str, int] = {}
     objects: int = 0
+
+    def has_other_data(self, other: Carried) -> bool:
+        """Return whether a value has changed. One that a deployment has added or removed does not count."""
+        return any(other.data.get(key, digest) != digest for key, digest in self.data.items())
 
 
 def carried_by(call: functools.partial[Any], sources: Sources) -> Carried:
     """Return the digests of the closure variables and objects in a step's function and arguments."""
     collector = _Collector(sources)
-    for value in (call.func, *call.args, *call.keywords.values()):
+    for key, value in _parts_of_partial(call).items():
         if callable(value) or not _is_data(value):
-            collector.add(value, _DEPTH_MAX)
-    return Carried(digest_of("data", collector.data), digest_of("objects", collector.objects))
+            collector.add((key,), value)
+    return Carried(collector.data, digest_of("objects", collector.objects))
 
 
 class _Collector:
     """Walks functions and partials, and digests their plain data and their objects separately."""
 
     def __init__(self, sources: Sources) -> None:
-        self._names = {id(value): name for name, value in sources.shared().items()}
+        self._shared = sources.shared()
+        self._names = {id(value): name for name, value in self._shared.items()}
         self._shared_cells = set(map(id, getattr(sources.function, "__closure__", None) or ()))
-        self.data: list[int] = []
+        self.data: dict[str, int] = {}
         self.objects: list[Any] = []
 
-    def add(self, value: Any, depth: int) -> None:
+    def add(self, keys: tuple[object, ...], value: Any) -> None:
         if is_a(value, (MethodType, BuiltinMethodType)):
             self._add_object(value.__self__)
         elif self._is_shared(value):
             self._add_object(value)
         elif is_a(value, (FunctionType, functools.partial)):
-            for part in self._parts_of(value) if depth else ():
-                self.add(part, depth - 1)
-        elif _is_data(value):
-            self.data.append(value_digest(value))
+            for key, part in self._parts_of(value).items() if len(keys) <= _DEPTH_MAX else ():
+                self.add((*keys, key), part)
+        elif _is_data(value) and not (record_fields(value) and id(value) in self._members):
+            self.data[f"{digest_of('key', keys):x}"] = _digest_of_data(value)
         else:
             self._add_object(value)
 
     def _is_shared(self, value: Any) -> bool:
         return id(value) in self._names and not is_a(value, SCALARS)
 
-    def _parts_of(self, function: FunctionType | functools.partial[Any]) -> list[Any]:
+    @functools.cached_property
+    def _members(self) -> set[int]:
+        """The ids of the values that shared collections and objects hold, such as clients by region."""
+        members: set[int] = set()
+        for value in self._shared.values():
+            held = value if type(value) in (dict, list, tuple) else attributes_of(value)
+            with suppress(RuntimeError):  # Another thread may change it.
+                members.update(map(id, islice(held.values() if type(held) is dict else held, _MEMBERS_MAX)))
+        return members
+
+    def _parts_of(self, function: FunctionType | functools.partial[Any]) -> dict[Any, Any]:
         if isinstance(function, functools.partial):
-            return [function.func, *function.args, *function.keywords.values()]
+            return _parts_of_partial(function)
         if "<" not in function.__code__.co_qualname:
-            return []  # It was defined on import, so its defaults exist outside the run.
+            return {}  # It was defined on import, so its defaults exist outside the run.
         closure = closure_of(function)
         # The variables of a decorator or of the engine are their own state, apart from the wrapped function.
         if hasattr(function, "__wrapped__") or str(function.__module__).startswith("flowfabric."):
-            return [one for one in closure.values() if is_a(one, (FunctionType, MethodType))]
+            return {name: one for name, one in closure.items() if is_a(one, (FunctionType, MethodType))}
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         outer = {name for name, cell in cells if id(cell) in self._shared_cells}
-        used = [
-            follow(closure[name], path, self._is_shared)
+        used = {
+            (name, *path): follow(closure[name], path, self._is_shared)
             for name, *path in closure_paths(function.__code__)
             if name in closure and name not in outer
-        ]
-        return [*used, *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        }
+        return {**used, **dict(enumerate(function.__defaults__ or ())), **(function.__kwdefaults__ or {})}
 
     def _add_object(self, value: Any) -> None:
         if self._is_shared(value):
@@ -104,5 +126,31 @@ class _Collector:
             self.objects.append([type(value).__name__, *map(value_digest, own)])
 
 
+def _parts_of_partial(call: functools.partial[Any]) -> dict[Any, Any]:
+    return {**dict(enumerate((call.func, *call.args))), **call.keywords}
+
+
 def _is_data(value: Any) -> bool:
     return is_a(value, SCALARS + _COLLECTIONS) or (record_fields(value) is not None and not is_orm_row(value))
+
+
+def _digest_of_data(value: Any) -> int:
+    """Return a digest of plain data. The order of a list of strings, which may come from a set, is ignored."""
+    if type(value) in (list, tuple) and all(type(item) is str for item in value):
+        value = sorted(value)
+    for encode in _ENCODERS:
+        with suppress(Exception):  # Encoding fails for cycles, huge integers and keys that cannot be sorted.
+            return int.from_bytes(hashlib.blake2b(encode(value), digest_size=6).digest())
+    return 0
+
+
+def _plain(value: Any) -> Any:
+    """Return what stands for a value that MessagePack lacks. Any object counts with its class."""
+    if is_a(value, SCALARS):
+        return str(value)
+    return list(value) if is_a(value, deque) else record_fields(value) or type(value).__name__
+
+
+_ENCODERS: Final = tuple(
+    msgspec.msgpack.Encoder(enc_hook=_plain, order=order).encode for order in ("deterministic", None)
+)

@@ -280,7 +280,7 @@ class FailedCleanups:
         if self._journal.repeats_failures:
             return False
         has_other_objects = marked.carried.objects != call.carried.objects and _is_other_line(marked, call)
-        return has_other_objects or marked.carried.data != call.carried.data
+        return has_other_objects or marked.carried.has_other_data(call.carried)
 
     def _may_be_same(self, marked: CleanupCall, call: CleanupCall) -> bool:
         """Return whether a call may be a marked one whose arguments have changed."""
