@@ -20,7 +20,7 @@ import msgspec
 
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
-from flowfabric.util.spelling import similar_names
+from flowfabric.util.spelling import is_one_letter_apart, similar_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -157,7 +157,7 @@ def misspelt_field(schema: str, payload: bytes | None) -> str | None:
     spellings = {name.lower(): name for name in omitted[:_SPELLINGS_MAX]}
     for name in unknown[:_SPELLINGS_MAX]:
         for close in similar_names(str(name)[:_SPELLING_CHARS_MAX].lower(), spellings, _SIMILARITY_MIN):
-            if not str(name).lower().startswith(f"{close}_"):
+            if is_one_letter_apart(str(name)[:_SPELLING_CHARS_MAX].lower(), close):
                 return f"$: unknown field {name!r:.{_SPELLING_CHARS_MAX}}; did you mean {spellings[close]!r}?"
     return None
 

@@ -13,3 +13,11 @@ def similar_names(name: str, known: Iterable[str], similarity_min: float = 0.6) 
     import difflib  # noqa: PLC0415 - only error messages need it
 
     return difflib.get_close_matches(name, known, 1, similarity_min)
+
+
+def is_one_letter_apart(first: str, second: str) -> bool:
+    """Return whether two names differ in at most one letter, which is added, replaced or moved."""
+    import difflib  # noqa: PLC0415 - only error messages need it
+
+    common = sum(block.size for block in difflib.SequenceMatcher(None, first, second).get_matching_blocks())
+    return max(len(first), len(second)) - common <= 1

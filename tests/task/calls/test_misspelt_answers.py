@@ -26,6 +26,10 @@ class Model(pydantic.BaseModel):
     percent: int = 0
 
 
+class Dated(Model):
+    approved_at: str = ""
+
+
 class Open(Model, extra="allow"):
     pass
 
@@ -71,6 +75,7 @@ async def test_a_misspelt_field_is_refused_and_may_be_corrected(asking, kind, na
     [
         (Plain, {"channel": "sales"}, 0),
         (Plain, {"percent_id": 3}, 0),
+        (Dated, {"approved_by": "ines"}, 0),
         (Plain, {"percent": 10, "percents": 3}, 10),
         (Open, {"percents": 3}, 0),
         (Aliased, {"percent": 10}, 10),
