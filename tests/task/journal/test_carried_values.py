@@ -157,7 +157,7 @@ async def test_any_collection_in_a_closure_is_compared(ff, sim, did, make, has_c
 class Api:
     requests: int = 0
 
-    def release(self):
+    def release(self, _seat):
         self.requests += 1
 
 
@@ -175,13 +175,13 @@ async def test_a_client_from_a_shared_collection_may_change(ff, sim, holder):
         try:
             await task.step("charge", charge)
         finally:
-            await task.step("release", lambda: api.release())
+            await task.step("release", lambda: api.release(7))
 
     await (await ff.submit(order)).result()
     assert find().requests == 1
 
 
-async def test_names_in_another_order_are_the_same_data(ff, sim, did):
+async def test_the_order_of_a_list_counts(ff, sim, did):
     charge, orders = failing(1), iter([["ann", "bo"], ["bo", "ann"]])
 
     @ff.handler(retries=1)
@@ -192,7 +192,7 @@ async def test_names_in_another_order_are_the_same_data(ff, sim, did):
         finally:
             await task.step("release", lambda: did.extend(names))
 
-    await (await ff.submit(order)).result()
+    assert await is_held_back(sim, await ff.submit(order))
     assert did == ["ann", "bo"]
 
 

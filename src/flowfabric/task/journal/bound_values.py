@@ -230,7 +230,7 @@ def record_fields(value: Any) -> dict[str, Any] | None:
 
 
 def is_orm_row(value: Any) -> bool:
-    """Return whether a value is mapped by SQLAlchemy, which loads a field that has expired when it is read."""
+    """Return whether a value is mapped by SQLAlchemy, which loads an expired field when it is read."""
     return hasattr(type(value), "_sa_class_manager")
 
 

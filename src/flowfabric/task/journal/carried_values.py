@@ -135,9 +135,6 @@ def _is_data(value: Any) -> bool:
 
 
 def _digest_of_data(value: Any) -> int:
-    """Return a digest of plain data. The order of a list of strings, which may come from a set, is ignored."""
-    if type(value) in (list, tuple) and all(type(item) is str for item in value):
-        value = sorted(value)
     for encode in _ENCODERS:
         with suppress(Exception):  # Encoding fails for cycles, huge integers and keys that cannot be sorted.
             return int.from_bytes(hashlib.blake2b(encode(value), digest_size=6).digest())
