@@ -222,9 +222,10 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 def record_fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a record, such as a dataclass, or None for any other value. Load none."""
-    if is_a(value, SimpleNamespace):
-        return vars(value)
-    if is_orm_row(value) and (keys := field_keys(type(value))) is not None:
+    kind: Any = type(value)
+    if issubclass(kind, SimpleNamespace):
+        return attributes_of(value)
+    if is_orm_row(value) and (keys := field_keys(kind)) is not None:
         return {name: field for name, field in vars(value).items() if name in keys}
     return fields_of(value)
 
