@@ -182,11 +182,11 @@ async def test_a_client_from_a_shared_collection_may_change(ff, sim, holder):
 
 
 async def test_the_order_of_a_list_counts(ff, sim, did):
-    charge, orders = failing(1), iter([["ann", "bo"], ["bo", "ann"]])
+    charge, orders = failing(1), iter([["ann", "bo"]])
 
     @ff.handler(retries=1)
     async def order(task: Task):
-        names = next(orders)
+        names = next(orders, ["bo", "ann"])
         try:
             await task.step("charge", charge)
         finally:
