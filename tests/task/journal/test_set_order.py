@@ -96,6 +96,10 @@ PICKS = {
     "keyword": lambda task, people: task.step("ask", ignore, mail={"to": set(people).pop()}),
     "text": lambda task, people: task.step("ask", ignore, f"Please review, {next(iter(people))}."),
     "address": lambda task, people: task.step("ask", ignore, f"{next(iter(people))}@example.org"),
+    "inside a word too": lambda task, people: task.step(
+        "ask", ignore, f"A deep, annual review by {next(iter(people))}"
+    ),
+    "key": lambda task, people: task.step("ask", ignore, {next(iter(people)): "reviewer"}),
     "twice": lambda task, people: task.step("ask", ignore, who := next(iter(people)), f"Dear {who}"),
     "beside all": lambda task, people: task.step(
         "ask", ignore, {"to": next(iter(people)), "of": sorted(people)}
@@ -180,3 +184,29 @@ async def test_a_reworded_text_that_names_an_item_continues(ff, sim):
     texts = iter(["Ask ann.", *["Please ask bob."] * 9])
     handler = declare(ff, SOURCES["step"], lambda task, _people: task.step("ask", ignore, next(texts)))
     assert await (await after_another_process(ff, sim, handler)).state() == "completed"
+
+
+async def test_a_number_that_a_set_also_has_may_change(ff, sim):
+    def hours() -> set[int]:
+        return set(range(24))
+
+    times = iter([9])
+    handler = declare(
+        ff,
+        lambda task, _given: task.step("find", hours),
+        lambda task, _hours: task.step("ask", ignore, next(times, 10)),
+    )
+    assert await (await after_another_process(ff, sim, handler)).state() == "completed"
+
+
+async def test_a_pick_is_noticed_after_many_calls_whose_arguments_change(ff, sim):
+    def accounts() -> set[str]:
+        return {f"account {number}" for number in range(1_000)}
+
+    async def pick(task, people):
+        for account in sorted(await task.step("accounts", accounts))[:40]:
+            await task.step("check", ignore, account, next(clock))
+        await PICKS["first"](task, people)
+
+    run = await after_another_process(ff, sim, declare(ff, SOURCES["step"], pick))
+    assert "another item of a set" in await why(sim, run)

@@ -256,3 +256,11 @@ def digest_of(name: str, arguments: Any) -> int:
     except Exception:  # noqa: BLE001 - encoding fails for cycles, huge integers and unsortable keys
         return 0
     return int.from_bytes(hashlib.blake2b(data, digest_size=6).digest())
+
+
+def encoded_size(arguments: Any) -> int:
+    """Return the number of bytes that ``digest_of`` hashes for these arguments."""
+    try:
+        return len(_encode_unsorted(arguments))
+    except Exception:  # noqa: BLE001 - as in digest_of
+        return 0

@@ -7,30 +7,37 @@ batches of items, items inside objects, and sets that the handler builds itself 
 
 from __future__ import annotations
 
+import bisect
 import functools
+import re
+from collections import Counter
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
-from itertools import takewhile
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec.type_shapes import shape_of
 from flowfabric.task.journal.bound_values import record_fields
+from flowfabric.task.journal.fingerprints import encoded_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-EFFORT_MAX: Final = 200_000
-"""The number of values that one run may visit while it looks for a proof."""
-_TEXT_CHARS_PER_EFFORT: Final = 500
+EFFORT_MAX: Final = 500_000
+"""The bytes of arguments that one run may go through for the calls of one name, in search of a proof."""
+_EFFORT_PER_TRY: Final = 50
 _DEPTH_MAX: Final = 3
 
 
 class ReceivedSets:
-    """The sets that a re-run of a handler has received."""
+    """The sets of strings and enum members that a re-run of a handler has received, smallest first.
+
+    A set of numbers has the same order in every process.
+    """
 
     def __init__(self) -> None:
-        self._sets: list[frozenset[Any]] = []
-        self._effort = 0
+        self._sets: list[frozenset[str | Enum]] = []
+        self._effort: Counter[str] = Counter()
 
     def note(self, value: Any, kind: Any) -> None:
         """Remember the sets in a value that was decoded as ``kind``."""
@@ -38,60 +45,68 @@ class ReceivedSets:
         seen = set()
         for part in pending:
             if isinstance(part, AbstractSet):
-                self._sets += [frozenset(part)] if len(part) > 1 else []
+                if len(items := frozenset(item for item in part if isinstance(item, (str, Enum)))) > 1:
+                    bisect.insort(self._sets, items, key=len)
             elif id(part) not in seen:
                 seen.add(id(part))
                 fields = part if isinstance(part, dict) else record_fields(part)
                 pending += part if isinstance(part, (list, tuple)) else (fields or {}).values()
 
-    def with_other_picks(self, values: Sequence[Any]) -> Iterator[Sequence[Any]]:
+    def with_other_picks(self, name: str, values: Sequence[Any]) -> Iterator[Sequence[Any]]:
         """Yield a call's values with an item replaced by another one of its set, in one place or in all."""
-        for replacement in takewhile(self._has_effort_left, self._replacements(values)):
-            yield replacement.apply(list(values))
+        if not self._sets or self._effort[name] > EFFORT_MAX:
+            return
+        effort = _EFFORT_PER_TRY + encoded_size(values)
+        for changed in self._tries(list(values)):
+            self._effort[name] += effort
+            if self._effort[name] > EFFORT_MAX:
+                return
+            if changed is not None:
+                yield changed
 
-    def _replacements(self, values: Sequence[Any]) -> Iterator[_Replacement]:
-        for items in takewhile(self._has_effort_left, self._sets):
-            for item in takewhile(self._has_effort_left, items):
-                count = _Replacement(self, item, item, None).count_in(values)
-                for other in items - {item} if count else ():
-                    for place in (None, *range(count if count > 1 else 0)):
-                        yield _Replacement(self, item, other, place)
-
-    def _has_effort_left(self, _next: object) -> bool:
-        return self._effort < EFFORT_MAX
-
-    def spend(self, effort: int) -> None:
-        """Count work against ``EFFORT_MAX``."""
-        self._effort += effort
+    def _tries(self, values: list[Any]) -> Iterator[list[Any] | None]:
+        """Yield the changed values, and None for each search for an item."""
+        for items in self._sets:
+            for item in items:
+                (search := _Replacement(item, item, None)).apply(values)
+                yield None
+                for other in items - {item} if search.found else ():
+                    for place in (None, *range(search.found if search.found > 1 else 0)):
+                        yield _Replacement(item, other, place).apply(values)
 
 
 class _Replacement:
     """Replaces an item in plain data and inside its strings, at the numbered ``place`` or else everywhere."""
 
-    def __init__(self, sets: ReceivedSets, item: Any, other: Any, place: int | None) -> None:
-        self._sets, self._item, self._other, self._place = sets, item, other, place
-        self._found = 0
-
-    def count_in(self, values: Sequence[Any]) -> int:
-        self.apply(list(values))
-        return self._found
+    def __init__(self, item: str | Enum, other: str | Enum, place: int | None) -> None:
+        self._item, self._other, self._place = item, other, place
+        self._text, self._other_text = _text_of(item), _text_of(other)
+        self.found = 0
 
     def apply(self, value: Any, depth: int = _DEPTH_MAX) -> Any:
-        kind, item = type(value), self._item
-        self._sets.spend(1 + len(value) // _TEXT_CHARS_PER_EFFORT if kind in (str, bytes) else 1)
-        if kind is type(item) and value == item:
+        kind = type(value)
+        if value is self._item:
             return self._other if self._is_chosen() else value
-        if kind is str and isinstance(item, str) and isinstance(self._other, str) and item and item in value:
-            return value.replace(item, self._other) if self._is_chosen() else value
+        if kind is str and self._text and self._text in value:
+            return re.sub(rf"(?<![^\W_]){re.escape(self._text)}(?![^\W_])", self._word, value)
         if depth and kind in (list, tuple):
             return [self.apply(part, depth - 1) for part in value]
         if depth and kind is dict:
-            return {key: self.apply(part, depth - 1) for key, part in value.items()}
+            return {self.apply(key, 0): self.apply(part, depth - 1) for key, part in value.items()}
         return value
 
+    def _word(self, match: re.Match[str]) -> str:
+        return self._other_text if self._is_chosen() else match[0]
+
     def _is_chosen(self) -> bool:
-        self._found += 1
-        return self._place in (None, self._found - 1)
+        self.found += 1
+        return self._place in (None, self.found - 1)
+
+
+def _text_of(item: str | Enum) -> str:
+    """Return an item's text, or an empty string for an enum member whose value is none."""
+    text = item.value if isinstance(item, Enum) else item
+    return text if isinstance(text, str) else ""
 
 
 def _may_hold_sets(kind: Any) -> bool:

@@ -148,7 +148,7 @@ class JournalGuard:
         if self._sets is None or self.correction is not None or self.has_read_run_state:
             return
         values = fingerprinted_values(arguments) if isinstance(arguments, partial) else arguments
-        for picks in self._sets.with_other_picks(values):
+        for picks in self._sets.with_other_picks(journal_key[0].rpartition(" > ")[2], values):
             if self._leased.stored_fingerprint(digest(journal_key[0], picks)) == recorded:
                 self._leased.hold_back(
                     f"{self._shown(journal_key)} is given another item of a set than it was recorded with, "
