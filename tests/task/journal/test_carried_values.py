@@ -4,6 +4,7 @@ import functools
 from collections import deque
 from dataclasses import dataclass
 from datetime import timedelta
+from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -228,3 +229,45 @@ async def test_a_deployment_may_use_more_variables_inside_a_cleanup(ff, sim, did
     await sim.deploy(later)
     await sim.advance(600)
     assert (await run.state(), did) == ("completed", [[1, 2]])
+
+
+class Zone(Enum):
+    """A member whose hash the tests can change, as a new process does."""
+
+    EU, US = "eu", "us"
+
+    def __hash__(self):
+        return zone_order.index(self.value)
+
+
+zone_order = ["eu", "us"]
+PLANS = {"free": Api(0), "pro": Api(1)}
+FREE, PRO = ("mail",), ("mail", "phone")
+HOLDS = {"eu": {}}
+
+
+@pytest.mark.parametrize(
+    ("find", "is_other"),
+    [
+        (lambda _is_retry: [set(Zone)], False),
+        (lambda is_retry: HOLDS["eu"].update(released=is_retry) or HOLDS["eu"], False),
+        (lambda is_retry: PLANS["pro" if is_retry else "free"], True),
+        (lambda is_retry: PRO if is_retry else FREE, True),
+    ],
+    ids=["set", "shared dict", "shared record", "constant"],
+)
+async def test_a_shared_value_counts_by_its_name_and_a_set_without_its_order(ff, sim, did, find, is_other):
+    charge, tries = failing(1), iter([False])
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        is_retry = next(tries, True)
+        zone_order.sort(reverse=is_retry)
+        value = find(is_retry)
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", lambda: did.append(value))
+
+    assert await is_held_back(sim, await ff.submit(order)) is is_other
+    assert len(did) == 1

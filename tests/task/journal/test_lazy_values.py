@@ -47,6 +47,7 @@ def ignore(*_values):
 CALLS = {
     "closure": lambda value: (lambda: ignore(value),),
     "attribute in a closure": lambda value: (lambda number: number or value.id, 7),
+    "list in a closure": lambda value: (lambda values=[value]: ignore(values),),
     "argument": lambda value: (ignore, value),
     "method": lambda value: (Service(value).release, 7),
 }

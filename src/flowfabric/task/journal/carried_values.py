@@ -10,7 +10,7 @@ import functools
 import hashlib
 from collections import deque
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, repeat, takewhile
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _COLLECTIONS: Final = (list, tuple, dict, set, frozenset, deque)
 _DEPTH_MAX: Final = 4
+_PARTS_MAX: Final = 1_000
 _MEMBERS_MAX: Final = 100
 """The number of members of a shared collection or object that are recognised as shared too."""
 
@@ -41,7 +42,7 @@ class Carried(msgspec.Struct, frozen=True, array_like=True):
     """The digests of a step's values that its fingerprint does not cover.
 
     Attributes:
-        data: the digests of the plain data that its functions use, other than what exists outside the run.
+        data: the digests of the plain data that its functions use, or of its name outside the run.
             Each key is a digest of the name or the position under which a function has the value.
         objects: a digest of the names of the objects from outside the run, and of the other objects' scalar
             attributes. These may be a client's state, which differs in every run.
@@ -77,27 +78,40 @@ class _Collector:
     def add(self, keys: tuple[object, ...], value: Any) -> None:
         if is_a(value, (MethodType, BuiltinMethodType)):
             self._add_object(value.__self__)
-        elif self._is_shared(value):
-            self._add_object(value)
-        elif is_a(value, (FunctionType, functools.partial)):
-            for key, part in self._parts_of(value).items() if len(keys) <= _DEPTH_MAX else ():
-                self.add((*keys, key), part)
-        elif _is_data(value) and not (record_fields(value) and id(value) in self._members):
-            self.data[f"{digest_of('key', keys):x}"] = _digest_of_data(value)
+        elif _is_data(value):
+            self._add_data(keys, value)
+        elif is_a(value, (FunctionType, functools.partial)) and not self._is_shared(value):
+            for part_key, part in self._parts_of(value).items() if len(keys) <= _DEPTH_MAX else ():
+                self.add((*keys, part_key), part)
         else:
             self._add_object(value)
+
+    def _add_data(self, keys: tuple[object, ...], value: Any) -> None:
+        """Add a value's digest. What exists outside the run may change meanwhile, so it counts by name."""
+        names: dict[str, str] = {}
+        if not is_a(value, (*SCALARS, tuple, frozenset)):
+            names = (
+                {"": self._names[id(value)]} if self._is_shared(value) else self._members.get(id(value), {})
+            )
+        for holder, part in names.items() or [(None, value)]:
+            self.data[f"{digest_of('data', (holder, keys)):x}"] = _digest_of_data(part)
 
     def _is_shared(self, value: Any) -> bool:
         return id(value) in self._names and not is_a(value, SCALARS)
 
     @functools.cached_property
-    def _members(self) -> set[int]:
-        """The ids of the values that shared collections and objects hold, such as clients by region."""
-        members: set[int] = set()
-        for value in self._shared.values():
-            held = value if type(value) in (dict, list, tuple) else attributes_of(value)
+    def _members(self) -> dict[int, dict[str, str]]:
+        """By id, the keys under which shared collections and objects hold a value, by the holder's name.
+
+        A position in a list is no key, because it may shift.
+        """
+        members: dict[int, dict[str, str]] = {}
+        for name, value in self._shared.items():
+            held = value if type(value) is dict else attributes_of(value)
+            items = zip(repeat(""), value) if type(value) in (list, tuple) else held.items()
             with suppress(RuntimeError):  # Another thread may change it.
-                members.update(map(id, islice(held.values() if type(held) is dict else held, _MEMBERS_MAX)))
+                for key, member in islice(items, _MEMBERS_MAX):
+                    members.setdefault(id(member), {})[name] = str(key) if is_a(key, SCALARS) else ""
         return members
 
     def _parts_of(self, function: FunctionType | functools.partial[Any]) -> dict[Any, Any]:
@@ -135,10 +149,43 @@ def _is_data(value: Any) -> bool:
 
 
 def _digest_of_data(value: Any) -> int:
-    for encode in _ENCODERS:
-        with suppress(Exception):  # Encoding fails for cycles, huge integers and keys that cannot be sorted.
-            return int.from_bytes(hashlib.blake2b(encode(value), digest_size=6).digest())
+    """Return a digest of plain data.
+
+    Data of more than ``_PARTS_MAX`` parts is left to the faster encoder, if that can sort its keys and sets.
+    Otherwise only the first parts, and the sizes of the collections, count.
+    """
+    writer = _PartWriter()
+    with suppress(RecursionError, RuntimeError):  # It is nested deeply, or another thread changes it.
+        parts = writer.written(value)
+        if writer.left <= 0 and not writer.has_rows:
+            with suppress(Exception):  # Encoding fails for cycles, huge integers and keys that have no order.
+                parts = _encode(value)
+        return int.from_bytes(hashlib.blake2b(parts, digest_size=6).digest())
     return 0
+
+
+class _PartWriter:
+    """Writes the first parts of a value as bytes that are equal for equal data. It loads nothing."""
+
+    def __init__(self) -> None:
+        self.left = _PARTS_MAX
+        self.has_rows = False
+
+    def written(self, value: Any) -> bytes:
+        self.left -= 1
+        if is_a(value, SCALARS):
+            text = f"{value:x}" if type(value) is int else value if type(value) is bytes else str(value)
+            return _encode(text.encode(errors="surrogatepass") if isinstance(text, str) else text)
+        if not _is_data(value):
+            self.has_rows |= is_orm_row(value)
+            return type(value).__name__.encode()
+        fields = value if is_a(value, _COLLECTIONS) else record_fields(value)
+        is_unordered = is_a(fields, (dict, set, frozenset))
+        items = fields.items() if is_a(fields, dict) else fields
+        parts = [self.written(item) for item in takewhile(lambda _item: self.left > 0, items)]
+        if self.left <= 0 and is_a(fields, (set, frozenset)):
+            parts = []  # The first parts of a set are not the same in every process.
+        return b"%d[%b]" % (len(fields), b",".join(sorted(parts) if is_unordered else parts))
 
 
 def _plain(value: Any) -> Any:
@@ -148,6 +195,4 @@ def _plain(value: Any) -> Any:
     return list(value) if is_a(value, deque) else record_fields(value) or type(value).__name__
 
 
-_ENCODERS: Final = tuple(
-    msgspec.msgpack.Encoder(enc_hook=_plain, order=order).encode for order in ("deterministic", None)
-)
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic").encode
