@@ -289,7 +289,7 @@ def _refuse(
         current_usage=usage.usage.get(dimension, 0),
         hard_limit=budget.hard_limits[dimension],
         on_hard_limit=action,
-        held=held.get(dimension, 0) if may_wait and not too_large else 0,
+        held=held.get(dimension, 0) if may_wait and amount and not too_large else 0,
     )
 
 

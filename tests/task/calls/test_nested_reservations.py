@@ -1,10 +1,10 @@
-"""Reservations that are held while other work waits: no deadlock, and no spending in an uncounted period."""
+"""A reservation inside another block waits only if that cannot be a deadlock."""
 
 import pytest
 
 from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
-from flowfabric.testing import simulate
+from tests.simulations import everywhere
 
 ff = FlowFabric("memory://")
 billed = []
@@ -13,12 +13,12 @@ waiting_policies = pytest.mark.parametrize("policy", ["pause", "cancel"])
 
 
 @pytest.fixture
-async def sim(ff_store_url):
+async def sim(simulating):
     billed.clear()
-    async with simulate(ff, url=ff_store_url) as simulation:
+    async with simulating(ff) as simulation:
         yield simulation
         await simulation.settle()
-        assert (await audit(ff.engine)).violations == ()
+        assert (await audit(simulation.engine)).violations == ()
 
 
 async def pay(task, tokens):
@@ -52,10 +52,6 @@ async def start(body, budgets=("team",)):
 
 async def team(policy="deny"):
     return await ff.create_budget("team", hard={"tokens": 100}, on_hard_limit=policy)
-
-
-async def used(budget):
-    return (await budget.status()).usage.get("tokens", 0)
 
 
 def holding(tokens, inner, cost=0):
@@ -198,6 +194,7 @@ async def test_a_block_whose_wait_is_over_may_be_waited_for(sim, policy, way):
     assert await second.result() == "paid"
 
 
+@everywhere
 @waiting_policies
 async def test_a_block_stays_held_while_one_of_its_children_still_waits(sim, policy):
     await team(policy)
@@ -246,3 +243,15 @@ async def test_blocks_do_not_wait_for_each_other_in_two_dimensions(sim, policy):
     runs = [await start(crossing("tokens", "cents")), await start(crossing("cents", "tokens"))]
     await go(sim, *runs)
     assert [await run.state() for run in runs] == ["completed", "failed"]
+
+
+async def test_a_reservation_of_nothing_waits_quietly_in_an_exceeded_budget(sim):
+    async def overspend(task):
+        async with task.reserve(tokens=1) as spent:
+            spent.settle(tokens=40)
+        await pay(task, 0)
+
+    budget = await team("cancel")
+    await go(sim, await start(holding(70, lambda task: task.step("ask", overspend, task))))
+    await sim.advance(60)
+    assert (await budget.status()).breach_count < 5
