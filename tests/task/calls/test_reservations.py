@@ -424,3 +424,17 @@ async def test_a_soft_limit_publishes_one_event_however_it_is_crossed(sim, cross
     await budget.report({"tokens": 100})
     tail = await ff.engine.execute(TailEventsArgs(families=frozenset({Family.BUDGET}), after=FROM_START))
     assert [event.name for event in tail.events] == ["soft_breach"]
+
+
+async def test_many_blocks_inside_steps_are_settled_after_their_waits(sim):
+    async def item(task, number):
+        async with task.reserve(tokens=10) as spent:
+            await task.step("plan", int)
+            await task.sleep(100 + number // 40 * 100)
+            spent.settle(tokens=3)
+        await pay(task, 1)
+
+    budget = await team(10_000)
+    run = await start(lambda task: task.gather(*(task.step(f"item {n}", item, task, n) for n in range(80))))
+    await run.result()
+    assert (await counted(budget), (await cost_of(run)).own) == ((320, 0), {"tokens": 320})

@@ -78,11 +78,6 @@ from flowfabric.core.rules.shared.shares import count_in_share, net
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
-UNSETTLED_KEPT: Final = 32
-"""The maximum number of unsettled reservations that are kept from an execution's earlier leases.
-
-They are kept so that a slow worker can still settle them after losing its lease.
-"""
 RECHECK_MS_MIN: Final = 60_000
 """The minimum interval between checks of a waiting execution's open reservations.
 
@@ -343,8 +338,9 @@ def _find_reservation(
 def _add_reservation(account: BudgetLedger | ExecutionCost, reservation: UsageReservation) -> None:
     own = [entry for entry in account.reservations if entry.lease_epoch == reservation.lease_epoch]
     earlier = [entry for entry in account.reservations if entry.lease_epoch != reservation.lease_epoch]
+    # Earlier leases' reservations are kept, so that a re-run or a slow worker can still settle them.
     lasting = [entry for entry in earlier if entry.is_lasting][-RESERVATIONS_MAX:]
-    unsettled = [entry for entry in earlier if not entry.is_lasting][-UNSETTLED_KEPT:]
+    unsettled = [entry for entry in earlier if not entry.is_lasting][-RESERVATIONS_MAX:]
     if len(own) >= RESERVATIONS_MAX:
         advice = f"at most {RESERVATIONS_MAX} at a time in one handler; give task.map a concurrency"
         raise errors.InvalidInput(field="reservations", value=len(own) + 1, rule=advice)
