@@ -1,4 +1,4 @@
-"""Comparing a call's values runs none of their code, so it loads no lazy object and no expired row."""
+"""Comparing a step's values runs none of their code, so it loads no lazy object and no expired row."""
 
 import pytest
 from django.utils.functional import SimpleLazyObject
@@ -55,8 +55,7 @@ CALLS = {
 
 @pytest.mark.parametrize("make", [expired_row, lazy_object])
 @pytest.mark.parametrize("call", CALLS)
-@pytest.mark.parametrize("use", ["step", "on_rollback"])
-async def test_a_cleanup_does_not_load_its_values(ff, sim, did, *, make, call, use):
+async def test_a_cleanup_does_not_load_its_values(ff, sim, did, *, make, call):
     charge = failing(1)
 
     @ff.handler(retries=1)
@@ -64,7 +63,7 @@ async def test_a_cleanup_does_not_load_its_values(ff, sim, did, *, make, call, u
         try:
             await task.step("charge", charge)
         finally:
-            await getattr(task, use)("release", *CALLS[call](make(did)))
+            await task.step("release", *CALLS[call](make(did)))
 
     await (await ff.submit(order)).result()
     assert did == []

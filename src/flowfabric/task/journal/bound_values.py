@@ -35,9 +35,8 @@ from types import (
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from flowfabric.codec.json_form import field_keys, fields_of
+from flowfabric.codec.json_form import fields_of
 from flowfabric.handlers import BoundCall
-from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -101,11 +100,11 @@ class Sources:
             if id(value) in parts or any(value is common for common in (None, False, True, 0, 1, "", ())):
                 continue
             parts[id(value)] = value
-            if is_a(value, _MAPPINGS):
+            if isinstance(value, _MAPPINGS):
                 pending += (*value, *value.values())
-            elif is_a(value, _SEQUENCES + _SETS):
+            elif isinstance(value, _SEQUENCES + _SETS):
                 pending += value
-            elif not is_a(value, (*SCALARS, type, ModuleType)):
+            elif not isinstance(value, (*SCALARS, type, ModuleType)):
                 pending += (record_fields(value) or attributes_of(value)).values()
         return parts
 
@@ -128,7 +127,7 @@ class _Writer:
         """The objects that are not looked into: the shared ones, and those that enclose the current one."""
 
     def text(self, value: Any) -> str:
-        if is_a(value, SCALARS) or type(value).__module__ in _ADDRESS_MODULES:
+        if isinstance(value, SCALARS) or type(value).__module__ in _ADDRESS_MODULES:
             return f"{value:x}" if type(value) is int else f"{type(value).__name__} {str(value)!r}"
         if id(value) in self._names:
             return self._names[id(value)]
@@ -139,11 +138,11 @@ class _Writer:
             del self._names[id(value)]
 
     def _composite(self, value: Any) -> str:
-        if is_a(value, _SEQUENCES):
+        if isinstance(value, _SEQUENCES):
             return f"[{','.join(map(self.text, value))}]"
-        if is_a(value, _SETS):
+        if isinstance(value, _SETS):
             return f"{{{','.join(sorted(map(self.text, value)))}}}"
-        if is_a(value, _MAPPINGS):
+        if isinstance(value, _MAPPINGS):
             return (
                 f"{{{','.join(sorted(f'{self.text(key)}:{self.text(one)}' for key, one in value.items()))}}}"
             )
@@ -151,20 +150,24 @@ class _Writer:
 
     def _parts_of(self, value: Any) -> list[Any]:
         """Return the values that stand for a callable or an object."""
-        if is_a(value, functools.partial):
+        if isinstance(value, functools.partial):
             return [value.func, value.args, value.keywords]
-        if is_a(value, MethodType):
+        if isinstance(value, MethodType):
             return [value.__self__, value.__func__]
         # The object of a built-in method, as in `undone.append`, is what it changes.
-        if is_a(value, (BuiltinMethodType, type, ModuleType)):
+        if isinstance(value, (BuiltinMethodType, type, ModuleType)):
             return [value.__name__]
-        if is_a(value, FunctionType):
+        if isinstance(value, FunctionType):
             closure, paths = closure_of(value), closure_paths(value.__code__)
-            used = [follow(closure[name], path, self._is_shared) for name, *path in paths if name in closure]
+            used = [
+                follow(closure[name], path, self._is_shared, record_fields)
+                for name, *path in paths
+                if name in closure
+            ]
             # The handler's own module may be `__main__` in one worker only.
             module = "" if value.__module__ == self._shared.get("__name__") else value.__module__
             return [module, value.__name__, used, value.__defaults__, value.__kwdefaults__]
-        return [value.arguments] if is_a(value, BoundCall) else self._contents_of(value)
+        return [value.arguments] if isinstance(value, BoundCall) else self._contents_of(value)
 
     def _contents_of(self, value: Any) -> list[Any]:
         """Return a record's fields, or another object's class and the parts of the input that it holds."""
@@ -184,7 +187,7 @@ class _Writer:
         return {
             id(member): f"{name}.{attribute}"
             for name, value in self._shared.items()
-            if not is_a(value, (type, FunctionType)) and name not in sys.stdlib_module_names
+            if not isinstance(value, (type, FunctionType)) and name not in sys.stdlib_module_names
             for attribute, member in attributes_of(value).items()
         }
 
@@ -192,10 +195,18 @@ class _Writer:
         return self._names.get(id(value), "cycle") != "cycle"
 
 
-def follow(value: Any, path: list[str], is_shared: Callable[[Any], bool]) -> Any:
-    """Return the part of a value that a path selects. A method or a property selects the whole object."""
+def follow(
+    value: Any,
+    path: list[str],
+    is_shared: Callable[[Any], bool],
+    read: Callable[[Any], dict[str, Any] | None],
+) -> Any:
+    """Return the part of a value that a path selects. A method or a property selects the whole object.
+
+    ``read`` returns a record's fields.
+    """
     for name in path:
-        fields = value if type(value) is dict else record_fields(value)
+        fields = value if type(value) is dict else read(value)
         if (
             is_shared(value)
             or fields is None
@@ -221,18 +232,10 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 
 def record_fields(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a record, such as a dataclass, or None for any other value. Load none."""
-    kind: Any = type(value)
-    if issubclass(kind, SimpleNamespace):
-        return attributes_of(value)
-    if is_orm_row(value) and (keys := field_keys(kind)) is not None:
-        return {name: field for name, field in vars(value).items() if name in keys}
+    """Return the fields of a record, such as a dataclass, or None for any other value."""
+    if isinstance(value, SimpleNamespace):
+        return vars(value)
     return fields_of(value)
-
-
-def is_orm_row(value: Any) -> bool:
-    """Return whether a value is mapped by SQLAlchemy, which loads an expired field when it is read."""
-    return hasattr(type(value), "_sa_class_manager")
 
 
 def closure_of(function: Any) -> dict[str, Any]:

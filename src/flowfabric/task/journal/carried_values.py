@@ -11,19 +11,18 @@ import hashlib
 from collections import deque
 from contextlib import suppress
 from itertools import islice, repeat, takewhile
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.codec.json_form import fields_of
 from flowfabric.task.journal.bound_values import (
     SCALARS,
     attributes_of,
     closure_of,
     closure_paths,
     follow,
-    is_orm_row,
-    record_fields,
 )
 from flowfabric.task.journal.fingerprints import digest_of, value_digest
 from flowfabric.util.classes import is_a
@@ -126,7 +125,7 @@ class _Collector:
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         outer = {name for name, cell in cells if id(cell) in self._shared_cells}
         used = {
-            (name, *path): follow(closure[name], path, self._is_shared)
+            (name, *path): follow(closure[name], path, self._is_shared, _stored_fields)
             for name, *path in closure_paths(function.__code__)
             if name in closure and name not in outer
         }
@@ -144,8 +143,20 @@ def _parts_of_partial(call: functools.partial[Any]) -> dict[Any, Any]:
     return {**dict(enumerate((call.func, *call.args))), **call.keywords}
 
 
+def _is_orm_row(value: Any) -> bool:
+    """Return whether a value is mapped by SQLAlchemy, which loads an expired field when it is read."""
+    return hasattr(type(value), "_sa_class_manager")
+
+
+def _stored_fields(value: Any) -> dict[str, Any] | None:
+    """Return a record's fields, or None for any other value, and for a row that may have to load them."""
+    if _is_orm_row(value):
+        return None
+    return vars(value) if type(value) is SimpleNamespace else fields_of(value)
+
+
 def _is_data(value: Any) -> bool:
-    return is_a(value, SCALARS + _COLLECTIONS) or (record_fields(value) is not None and not is_orm_row(value))
+    return is_a(value, SCALARS + _COLLECTIONS) or _stored_fields(value) is not None
 
 
 def _digest_of_data(value: Any) -> int:
@@ -177,9 +188,9 @@ class _PartWriter:
             text = f"{value:x}" if type(value) is int else value if type(value) is bytes else str(value)
             return _encode(text.encode(errors="surrogatepass") if isinstance(text, str) else text)
         if not _is_data(value):
-            self.has_rows |= is_orm_row(value)
+            self.has_rows |= _is_orm_row(value)
             return type(value).__name__.encode()
-        fields = value if is_a(value, _COLLECTIONS) else record_fields(value)
+        fields: Any = value if is_a(value, _COLLECTIONS) else _stored_fields(value)
         is_unordered = is_a(fields, (dict, set, frozenset))
         items = fields.items() if is_a(fields, dict) else fields
         parts = [self.written(item) for item in takewhile(lambda _item: self.left > 0, items)]
@@ -192,7 +203,7 @@ def _plain(value: Any) -> Any:
     """Return what stands for a value that MessagePack lacks. Any object counts with its class."""
     if is_a(value, SCALARS):
         return str(value)
-    return list(value) if is_a(value, deque) else record_fields(value) or type(value).__name__
+    return list(value) if is_a(value, deque) else _stored_fields(value) or type(value).__name__
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic").encode
