@@ -252,6 +252,8 @@ async def test_a_reservation_of_nothing_waits_quietly_in_an_exceeded_budget(sim)
         await pay(task, 0)
 
     budget = await team("cancel")
-    await go(sim, await start(holding(70, lambda task: task.step("ask", overspend, task))))
+    bodies.append(lambda task: task.step("ask", overspend, task))
+    child = len(bodies) - 1
+    await go(sim, await start(holding(70, lambda task: task.call(agent, child))))
     await sim.advance(60)
     assert (await budget.status()).breach_count < 5
