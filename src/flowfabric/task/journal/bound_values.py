@@ -270,7 +270,7 @@ def _selectors(instructions: list[dis.Instruction], index: int) -> Iterator[Any]
     while index + 1 < len(instructions):
         one, following = instructions[index : index + 2]
         is_subscript = following.opname == "BINARY_SUBSCR" or following.argrepr == "[]"
-        if one.opname == "LOAD_ATTR":
+        if one.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             index += 1
         elif one.opname == "LOAD_CONST" and type(one.argval) is str and is_subscript:
             index += 2
