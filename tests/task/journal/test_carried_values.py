@@ -2,7 +2,7 @@
 
 import functools
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import timedelta
 from enum import Enum
 from pathlib import Path
@@ -271,3 +271,57 @@ async def test_a_shared_value_counts_by_its_name_and_a_set_without_its_order(ff,
 
     assert await is_held_back(sim, await ff.submit(order)) is is_other
     assert len(did) == 1
+
+
+async def test_a_list_that_a_cleanup_only_adds_to_may_differ(ff, sim, did):
+    charge = failing(1)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        log = []
+
+        def release():
+            did.append("release")
+            log.append("released")
+
+        await task.step("hold", log.append, "held")
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", release)
+
+    await (await ff.submit(order)).result()
+    assert did == ["release"]
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_a_large_dict_with_number_keys_is_compared_whole(ff, sim, did, has_changed):
+    charge, tries = failing(1), iter([False])
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        is_retry = next(tries, True)
+        seats = dict.fromkeys(sorted(range(900), reverse=is_retry)) | {450: is_retry and has_changed}
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", lambda: did.append(len(seats)))
+
+    assert await is_held_back(sim, await ff.submit(order)) is has_changed
+
+
+async def test_a_record_may_gain_a_field_with_a_default(ff, sim, did):
+    before = make_dataclass("Order", ["seat"])
+    after = make_dataclass("Order", ["seat", ("note", str, "")])
+    charge, kinds = failing(1), iter([before])
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        booking = next(kinds, after)(7)
+        try:
+            await task.step("charge", charge)
+        finally:
+            await task.step("release", lambda: did.append(booking))
+
+    await (await ff.submit(order)).result()
+    assert did == [before(7)]

@@ -11,6 +11,7 @@ import hashlib
 from collections import deque
 from contextlib import suppress
 from itertools import islice, repeat, takewhile
+from pathlib import PurePath
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,8 +32,12 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.bound_values import Sources
 
 _COLLECTIONS: Final = (list, tuple, dict, set, frozenset, deque)
+_WRITES: Final = frozenset({"append", "appendleft", "extend", "add", "update", "discard", "remove", "clear"})
+_INSTALL_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
 _DEPTH_MAX: Final = 4
 _PARTS_MAX: Final = 1_000
+_SLOW_PARTS_MAX: Final = 30_000
+"""The number of parts that count in data that the faster encoder cannot take."""
 _MEMBERS_MAX: Final = 100
 """The number of members of a shared collection or object that are recognised as shared too."""
 
@@ -71,6 +76,7 @@ class _Collector:
         self._shared = sources.shared()
         self._names = {id(value): name for name, value in self._shared.items()}
         self._shared_cells = set(map(id, getattr(sources.function, "__closure__", None) or ()))
+        self._package = _package_of(sources.function)
         self.data: dict[str, int] = {}
         self.objects: list[Any] = []
 
@@ -92,8 +98,9 @@ class _Collector:
             names = (
                 {"": self._names[id(value)]} if self._is_shared(value) else self._members.get(id(value), {})
             )
-        for holder, part in names.items() or [(None, value)]:
-            self.data[f"{digest_of('data', (holder, keys)):x}"] = _digest_of_data(part)
+        # Each field has a key of its own, because a deployment may add one.
+        for key, part in (names or _stored_fields(value) or {"": value}).items():
+            self.data[f"{digest_of('data', (bool(names), key, keys)):x}"] = _digest_of_data(part)
 
     def _is_shared(self, value: Any) -> bool:
         return id(value) in self._names and not is_a(value, SCALARS)
@@ -119,17 +126,22 @@ class _Collector:
         if "<" not in function.__code__.co_qualname:
             return {}  # It was defined on import, so its defaults exist outside the run.
         closure = closure_of(function)
-        # The variables of a decorator or of the engine are their own state, apart from the wrapped function.
-        if hasattr(function, "__wrapped__") or str(function.__module__).startswith("flowfabric."):
+        # The variables of a decorator or of a library are their own state, apart from the wrapped function.
+        if hasattr(function, "__wrapped__") or self._is_from_library(function):
             return {name: one for name, one in closure.items() if is_a(one, (FunctionType, MethodType))}
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         outer = {name for name, cell in cells if id(cell) in self._shared_cells}
         used = {
             (name, *path): follow(closure[name], path, self._is_shared, _stored_fields)
             for name, *path in closure_paths(function.__code__)
-            if name in closure and name not in outer
+            if name in closure and name not in outer and not _only_writes(closure[name], path)
         }
         return {**used, **dict(enumerate(function.__defaults__ or ())), **(function.__kwdefaults__ or {})}
+
+    def _is_from_library(self, function: FunctionType) -> bool:
+        package = _package_of(function)
+        is_installed = not _INSTALL_FOLDERS.isdisjoint(PurePath(function.__code__.co_filename).parts)
+        return package == "flowfabric" or (is_installed and package != self._package)
 
     def _add_object(self, value: Any) -> None:
         if self._is_shared(value):
@@ -141,6 +153,15 @@ class _Collector:
 
 def _parts_of_partial(call: functools.partial[Any]) -> dict[Any, Any]:
     return {**dict(enumerate((call.func, *call.args))), **call.keywords}
+
+
+def _package_of(function: Any) -> str:
+    return str(getattr(function, "__module__", "")).partition(".")[0]
+
+
+def _only_writes(value: Any, path: list[str]) -> bool:
+    """Return whether a use of a variable only changes a built-in collection, as ``log.append`` does."""
+    return type(value) in _COLLECTIONS and len(path) == 1 and path[0] in _WRITES and hasattr(value, path[0])
 
 
 def _is_orm_row(value: Any) -> bool:
@@ -163,23 +184,28 @@ def _digest_of_data(value: Any) -> int:
     """Return a digest of plain data.
 
     Data of more than ``_PARTS_MAX`` parts is left to the faster encoder, if that can sort its keys and sets.
-    Otherwise only the first parts, and the sizes of the collections, count.
     """
-    writer = _PartWriter()
-    with suppress(RecursionError, RuntimeError):  # It is nested deeply, or another thread changes it.
-        parts = writer.written(value)
-        if writer.left <= 0 and not writer.has_rows:
-            with suppress(Exception):  # Encoding fails for cycles, huge integers and keys that have no order.
-                parts = _encode(value)
+    with suppress(RecursionError, RuntimeError):  # It has a cycle, or another thread changes it.
+        parts = (head := _PartWriter(_PARTS_MAX)).written(value)
+        if head.left <= 0:
+            parts = (None if head.has_rows else _encoded(value)) or _PartWriter(_SLOW_PARTS_MAX).written(
+                value
+            )
         return int.from_bytes(hashlib.blake2b(parts, digest_size=6).digest())
     return 0
+
+
+def _encoded(value: Any) -> bytes | None:
+    with suppress(Exception):  # Encoding fails for cycles, huge integers and keys that have no order.
+        return _encode(value)
+    return None
 
 
 class _PartWriter:
     """Writes the first parts of a value as bytes that are equal for equal data. It loads nothing."""
 
-    def __init__(self) -> None:
-        self.left = _PARTS_MAX
+    def __init__(self, parts_max: int) -> None:
+        self.left = parts_max
         self.has_rows = False
 
     def written(self, value: Any) -> bytes:
@@ -194,8 +220,8 @@ class _PartWriter:
         is_unordered = is_a(fields, (dict, set, frozenset))
         items = fields.items() if is_a(fields, dict) else fields
         parts = [self.written(item) for item in takewhile(lambda _item: self.left > 0, items)]
-        if self.left <= 0 and is_a(fields, (set, frozenset)):
-            parts = []  # The first parts of a set are not the same in every process.
+        if self.left <= 0 and is_unordered:
+            parts = []  # Its first parts are not the same in every process.
         return b"%d[%b]" % (len(fields), b",".join(sorted(parts) if is_unordered else parts))
 
 
