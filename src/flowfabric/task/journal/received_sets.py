@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 EFFORT_MAX: Final = 500_000
 """The bytes of arguments that one run may go through for the calls of one name, in search of a proof."""
+RUN_EFFORT_MAX: Final = 10 * EFFORT_MAX
+"""The same for all calls of the run together."""
 _EFFORT_PER_TRY: Final = 50
 _DEPTH_MAX: Final = 3
 
@@ -38,6 +40,7 @@ class ReceivedSets:
     def __init__(self) -> None:
         self._sets: list[frozenset[str | Enum]] = []
         self._effort: Counter[str] = Counter()
+        self._total_effort = 0
 
     def note(self, value: Any, kind: Any) -> None:
         """Remember the sets in a value that was decoded as ``kind``."""
@@ -50,15 +53,17 @@ class ReceivedSets:
             elif id(part) not in seen:
                 seen.add(id(part))
                 fields = part if isinstance(part, dict) else record_fields(part)
-                pending += part if isinstance(part, (list, tuple)) else (fields or {}).values()
+                inner = part if isinstance(part, (list, tuple)) else (fields or {}).values()
+                pending += [one for one in inner if type(one) not in (str, int, float)]
 
     def with_other_picks(self, name: str, values: Sequence[Any]) -> Iterator[Sequence[Any]]:
         """Yield a call's values with an item replaced by another one of its set, in one place or in all."""
-        if not self._sets or self._effort[name] > EFFORT_MAX:
+        if not self._sets or self._effort[name] > EFFORT_MAX or self._total_effort > RUN_EFFORT_MAX:
             return
         effort = _EFFORT_PER_TRY + encoded_size(values)
         for changed in self._tries(list(values)):
             self._effort[name] += effort
+            self._total_effort += effort
             if self._effort[name] > EFFORT_MAX:
                 return
             if changed is not None:
