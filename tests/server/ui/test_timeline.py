@@ -265,8 +265,16 @@ async def test_steps_of_one_name_have_their_own_logs_results_and_costs(start, vi
 
 async def test_branches_nested_steps_and_the_rollback_are_rows_below_rows(start, visit, tick):
     async def trip(task: Task):
+        turn = asyncio.Lock()
+
+        async def leave_a_gap():
+            for _ in range(2_000):  # The start of a step is computed from its real duration.
+                await tick()
+
         async def book(what):
-            await task.step(f"find {what}", tick)
+            async with turn:
+                await task.step(f"find {what}", tick)
+                await leave_a_gap()
             await task.step(f"book {what}", tick)
             await task.on_rollback("unbook", tick)
 
@@ -276,8 +284,7 @@ async def test_branches_nested_steps_and_the_rollback_are_rows_below_rows(start,
             raise Fatal("declined")
 
         await task.gather(book("bed"), book("seat"))
-        for _ in range(2_000):  # The start of a failed step is computed from its real duration.
-            await tick()
+        await leave_a_gap()
         await task.step("pay", pay)
 
     page = await visit(await start(trip))
