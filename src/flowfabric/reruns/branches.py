@@ -125,6 +125,7 @@ class Branch:
         run: the handler run that the branch belongs to.
         path: the prefix of the branch's journal names.
         caller: the asyncio task or thread id that makes the branch's calls. None until the branch starts.
+        calling_thread: the id of the thread that is blocked while the event loop makes this branch's call.
         begun_by: the parent branch, from which this branch inherits ``gate`` and ``cancel_scopes``. None
             for the root branch.
 
@@ -154,6 +155,7 @@ class Branch:
         "begun_by",
         "called_at",
         "caller",
+        "calling_thread",
         "cancel_scopes",
         "continued_at",
         "exception",
@@ -175,6 +177,7 @@ class Branch:
         self.run = run
         self.path = path
         self.caller = caller
+        self.calling_thread: int | None = None
         self.begun_by = begun_by
         self.gate: Gate | None = None if begun_by is None else begun_by.gate
         self.is_in_step: bool = begun_by is not None and begun_by.is_in_step

@@ -142,7 +142,7 @@ class CallingThread:
             self._branch = Branch(run, "", UNORDERED, root)
         else:
             self._branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
-        self._branch.exception = sys.exception()
+        self._branch.exception, self._branch.calling_thread = sys.exception(), self._ident
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
         """Run an async call in the event loop as part of this thread's branch, and return its result."""

@@ -1,7 +1,9 @@
 """A retry does not take the record of a call whose closure or object held other values."""
 
 import functools
+import time
 from collections import deque
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, make_dataclass
 from datetime import timedelta
 from enum import Enum
@@ -10,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, SyncTask, Task
 from tests.simulations import everywhere
 from tests.task.journal.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
@@ -325,3 +327,30 @@ async def test_a_record_may_gain_a_field_with_a_default(ff, sim, did):
 
     await (await ff.submit(order)).result()
     assert did == [before(7)]
+
+
+async def test_the_line_of_a_call_from_a_pool_is_that_of_its_own_thread(ff, sim, did):
+    charge, sessions = failing(1), iter(["first"])
+
+    @ff.handler(retries=1)
+    def order(task: SyncTask):
+        channel, failure = Channel(did, next(sessions, "later")), None
+
+        def notify():
+            time.sleep(0.02)  # The handler's thread reaches the line on which it waits.
+            task.step("notify", channel.send, 7)
+
+        try:
+            task.step("charge", charge)
+        except ConnectionError as error:
+            failure = error
+        with ThreadPoolExecutor(1) as pool:
+            sending = pool.submit(notify)
+            if failure is not None:
+                sending.result()
+                raise failure
+            sending.result()
+
+    run = await ff.submit(order)
+    await sim.advance(30)
+    assert (await run.state(), did) == ("completed", ["first"])

@@ -40,9 +40,7 @@ class MadeCall(NamedTuple):
 
 def call_site(branch: Branch) -> int:
     """Return a digest of the lines that a branch's frames are at, in the event loop or in its thread."""
-    thread = branch.caller if isinstance(branch.caller, int) else None
-    if thread is None and branch.begun_by is not None and branch.begun_by.path == branch.path:
-        thread = branch.begun_by.caller if isinstance(branch.begun_by.caller, int) else None
+    thread = branch.caller if isinstance(branch.caller, int) else branch.calling_thread
     frame, lines = inspect.currentframe() if thread is None else sys._current_frames().get(thread), []  # noqa: SLF001
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
