@@ -105,10 +105,11 @@ class Try(CancelScope):
         is_cleanup: whether that function began after the attempt had ended, as in a ``finally`` block.
         has_committed: whether a function of ``once`` has succeeded in this try.
         has_ended: whether the step's function has returned, failed or been abandoned.
+        is_cut_short: whether a call in this try was refused because a scope around the step was stopped.
         timeout: the ``StepTimeout`` that outlasts suspensions, while a try with a timeout runs.
     """
 
-    in_transaction = is_cleanup = has_committed = has_ended = False
+    in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = False
     timeout: Any = None
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:
@@ -214,6 +215,14 @@ class Branch:
     def is_stopped(self) -> bool:
         """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
         return any(scope.is_stopped for scope in self.cancel_scopes)
+
+    def note_cancelled_call(self) -> None:
+        """Mark the tries that lose one of their calls, because a scope around them is stopped."""
+        is_stopped = False
+        for scope in self.cancel_scopes:
+            if is_stopped and isinstance(scope, Try):
+                scope.is_cut_short = True
+            is_stopped |= scope.is_stopped
 
     def path_below(self, label: str) -> str:
         """Return the path for the next child branch with this label."""

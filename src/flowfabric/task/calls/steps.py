@@ -326,14 +326,20 @@ class Tries:
             value = await value if inspect.isawaitable(value) else value
             if gate.log is not None and gate.code.branches:
                 await self._journal.run.deliver_cancellations(gate)
-            has_failed = False
-            return value
+            has_failed = self._try.is_cut_short
+        except Exception:
+            if not self._try.is_cut_short:
+                raise
         finally:
             gate.close()
             if gate.code.branches:
                 self._journal.run.leave_behind(gate, has_failed=has_failed)
             current_call.reset(in_call)
             active_branch.reset(in_branch)
+        if has_failed:
+            # A task group ignores its cancelled tasks, so the outcome may come from a part of the work.
+            raise asyncio.CancelledError
+        return value
 
     async def _retry_after(self, error: Exception) -> bool:
         """Record a failed try, and return whether the step is tried again."""

@@ -397,6 +397,7 @@ class Journal(Entries):
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
         self.leased.lease.require_write()
         if branch.cancel_scopes and branch.is_stopped:
+            branch.note_cancelled_call()
             raise asyncio.CancelledError
 
     async def save(self, log: GateLog | None) -> None:
@@ -590,6 +591,8 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 await log.gate.deliver(self)
         finally:
+            if isinstance(self.error, asyncio.CancelledError):
+                self.branch.note_cancelled_call()
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
             if self.is_journalled:
                 journal.run.leave_step(self.task)

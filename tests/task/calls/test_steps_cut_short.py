@@ -1,0 +1,93 @@
+"""A step is not recorded if its inner calls were refused because a sibling branch had failed."""
+
+import asyncio
+
+import anyio
+import pytest
+
+from flowfabric import Task
+from tests.simulations import everywhere
+from tests.task.journal.failing_steps import failing
+
+
+async def in_task_group(work):
+    async with asyncio.TaskGroup() as group:
+        for number in range(2):
+            group.create_task(work(number))
+
+
+async def in_anyio_group(work):
+    async with anyio.create_task_group() as group:
+        for number in range(2):
+            group.start_soon(work, number)
+
+
+async def in_gather(work):
+    await asyncio.gather(work(0), work(1), return_exceptions=True)
+
+
+def order_with(ff, did, run_all, summarise):
+    """Declare a handler whose step imports two items, while a sibling step fails once."""
+    charge, first_tries = failing(1), iter([True])
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        has_begun, has_failed = asyncio.Event(), asyncio.Event()
+
+        async def fetch():
+            has_begun.set()
+            await has_failed.wait()
+            await asyncio.sleep(0.02)  # The group notices the failure.
+
+        async def fail():
+            if next(first_tries, False):
+                await has_begun.wait()
+            has_failed.set()
+            charge()
+
+        async def import_all():
+            stored = []
+
+            async def one(number):
+                await task.step(f"fetch {number}", fetch)
+                await task.step(f"store {number}", did.append, number)
+                stored.append(number)
+
+            await run_all(one)
+            return summarise(stored)
+
+        return (await task.gather(task.step("import", import_all), task.step("charge", fail)))[0]
+
+    return order
+
+
+@pytest.mark.parametrize("run_all", [in_task_group, in_anyio_group, in_gather])
+@pytest.mark.parametrize(("summarise", "result"), [(sorted, [0, 1]), (max, 1)], ids=["returns", "raises"])
+async def test_the_retry_finishes_a_step_whose_tasks_were_stopped(
+    ff, sim, did, *, run_all, summarise, result
+):
+    assert await (await ff.submit(order_with(ff, did, run_all, summarise))).result() == result
+    assert sorted(did) == [0, 1]
+
+
+@everywhere
+async def test_no_store_keeps_the_partial_result(ff, sim, did):
+    assert await (await ff.submit(order_with(ff, did, in_task_group, sorted))).result() == [0, 1]
+
+
+async def test_a_step_whose_own_race_has_a_loser_is_recorded(ff, sim, did):
+    @ff.handler
+    async def order(task: Task):
+        async def loser():
+            while True:
+                await task.step("poll", asyncio.sleep, 0.005)
+
+        async def quote():
+            did.append("quote")
+            return await task.race(task.step("ask", asyncio.sleep, 0.02, "won"), loser())
+
+        result = await task.step("quote", quote)
+        await task.sleep(60)
+        return result
+
+    assert (await (await ff.submit(order)).result(), did) == ("won", ["quote"])
