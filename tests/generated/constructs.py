@@ -210,8 +210,13 @@ NODES = {
                 group.start_soon(produce)
                 return [value async for value in receive]""",
     "AnyIO timeout": """
-        with anyio.move_on_after(MS):
-            return await asyncio.wait_for(A(at + 'a.'), 1000 * 3600), await B(at + 'b.')
+        with anyio.move_on_after(MS) as scope:
+            try:
+                return await asyncio.wait_for(A(at + 'a.'), 1000 * 3600), await B(at + 'b.')
+            except asyncio.CancelledError:
+                if scope.cancel_called:  # AnyIO does not recognise its own error after asyncio.gather
+                    await anyio.lowlevel.checkpoint()
+                raise
         return 'late'""",
     "async generator": """
         async def values():

@@ -92,13 +92,7 @@ class Trial:
         plain = Trial(dataclasses.replace(self.program, disturbance="nothing"))
         with plain.running(TrivialSyncTask() if self.program.is_plain else TrivialTask()) as names:
             names["asyncio"] = ASYNCIO
-            try:
-                await (asyncio.to_thread(names["main"], ".") if self.program.is_plain else names["main"]("."))
-            except asyncio.CancelledError:
-                # AnyIO does not recognise its own timeout if that comes out of `asyncio.gather`. Plain
-                # asyncio then gives only the values before it.
-                if "anyio.move_on_after" not in self.program.source:
-                    raise
+            await (asyncio.to_thread(names["main"], ".") if self.program.is_plain else names["main"]("."))
         for key, expected in list(plain.values.items()):
             shown = self.values.get(key, expected)
             # The numbers say in which order the steps began.
