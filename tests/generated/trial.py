@@ -26,6 +26,7 @@ import anyio
 
 from flowfabric import FlowFabric, SyncTask, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
+from flowfabric.reruns.branches import current_branch
 from flowfabric.testing import simulate
 from tests.caches import cache_options
 from tests.generated.reference import ASYNCIO, TrivialSyncTask, TrivialTask
@@ -211,7 +212,10 @@ class HandlerRun:
     def see(self, key, value):
         trial = self.trial
         trial.moves += 1
-        self.seen[key] = trial.values[key] = shown = repr(value)
+        self.seen[key] = shown = repr(value)
+        # A branch that has lost may leave a task group with a part of its results, which nothing can use.
+        if (branch := current_branch()) is None or not branch.is_stopped:
+            trial.values[key] = shown
         if self.number == trial.runs and trial.binding.get(key, shown) != shown:
             trial.faults.append(f"{key} was {trial.binding[key]}, and is {shown} in run {self.number}")
         return value
