@@ -1,6 +1,7 @@
-"""A step is not recorded if its inner calls were refused because a sibling branch had failed."""
+"""A step is not recorded if its inner calls were refused, after a sibling's failure or in a hand-over."""
 
 import asyncio
+from contextlib import suppress
 
 import anyio
 import pytest
@@ -91,3 +92,28 @@ async def test_a_step_whose_own_race_has_a_loser_is_recorded(ff, sim, did):
         return result
 
     assert (await (await ff.submit(order)).result(), did) == ("won", ["quote"])
+
+
+async def test_a_step_that_cancels_an_inner_step_itself_is_recorded(ff, sim, did):
+    reserve, has_begun = failing(1), asyncio.Event()
+
+    async def fail():
+        await has_begun.wait()
+        reserve()
+
+    async def look_up():
+        has_begun.set()
+        await asyncio.sleep(5)
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        async def charge():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await task.step("look up", look_up)
+            did.append("charge")
+
+        await task.gather(task.step("charge", charge), task.step("reserve", fail))
+
+    await (await ff.submit(order)).result()
+    assert did == ["charge"]

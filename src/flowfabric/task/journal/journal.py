@@ -591,7 +591,7 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 await log.gate.deliver(self)
         finally:
-            if isinstance(self.error, asyncio.CancelledError):
+            if isinstance(self.error, asyncio.CancelledError) and not self.is_cancel_requested:
                 self.branch.note_cancelled_call()
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
             if self.is_journalled:
