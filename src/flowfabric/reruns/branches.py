@@ -105,7 +105,7 @@ class Try(CancelScope):
         is_cleanup: whether that function began after the attempt had ended, as in a ``finally`` block.
         has_committed: whether a function of ``once`` has succeeded in this try.
         has_ended: whether the step's function has returned, failed or been abandoned.
-        is_cut_short: whether a call in this try was refused because a scope around the step was stopped.
+        is_cut_short: whether a call in this try was refused by the lease, or by a scope around the step.
         timeout: the ``StepTimeout`` that outlasts suspensions, while a try with a timeout runs.
     """
 
@@ -223,6 +223,17 @@ class Branch:
             if is_stopped and isinstance(scope, Try):
                 scope.is_cut_short = True
             is_stopped |= scope.is_stopped
+
+    def note_interrupted_call(self) -> None:
+        """Mark the tries that lose one of their calls, because the lease admits no more.
+
+        A pool's thread has no context, so its call is taken to belong to the step that the handler's own
+        thread is running, if any. If it does not, that step runs once more.
+        """
+        owner = self.run.step_of_thread if self.caller is UNORDERED and not self.cancel_scopes else self
+        for scope in () if owner is None else owner.cancel_scopes:
+            if isinstance(scope, Try):
+                scope.is_cut_short = True
 
     def path_below(self, label: str) -> str:
         """Return the path for the next child branch with this label."""
@@ -360,10 +371,12 @@ class BranchingRun(HandlerRun):
         root: the branch of the handler function's own calls.
         function: the handler function.
         unwinding: the state of the run since it was first interrupted, or None.
+        step_of_thread: the branch of the step that a sync handler's own thread is running, or None.
     """
 
     function: Any = None
     unwinding: Unwinding | None = None
+    step_of_thread: Branch | None = None
 
     def __enter__(self) -> Self:
         self.root = Branch(self, "", self.caller)

@@ -185,10 +185,15 @@ class CallingThread:
         branch.caller = self._ident
         run.waiting.subtract(self._ident)
         run.threads.add(branch)
+        is_handler, outer = self._ident == run.caller, run.step_of_thread
+        if is_handler:
+            run.step_of_thread = branch
         self._inbox.put(job)
         try:
             return _result(await _despite_cancellation(finished))
         finally:
+            if is_handler:
+                run.step_of_thread = outer
             branch.caller = caller
             run.waiting[self._ident] += 1
             run.threads.discard(branch)

@@ -1,12 +1,14 @@
 """A step is not recorded if its inner calls were refused, after a sibling's failure or in a hand-over."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import anyio
 import pytest
 
-from flowfabric import Task
+from flowfabric import SyncTask, Task
 from tests.simulations import everywhere
 from tests.task.journal.failing_steps import failing
 
@@ -117,3 +119,57 @@ async def test_a_step_that_cancels_an_inner_step_itself_is_recorded(ff, sim, did
 
     await (await ff.submit(order)).result()
     assert did == ["charge"]
+
+
+@pytest.mark.parametrize("kind", ["in_pool", "in_task"])
+async def test_the_next_worker_finishes_a_step_that_a_hand_over_has_cut_short(ff, did, kind):
+    begun, may_end = [], threading.Event()
+
+    def fetch():
+        begun.append(1)
+        may_end.wait(5)
+
+    @ff.handler(name="in_pool")
+    def in_pool(task: SyncTask):
+        def one(number):
+            task.step(f"fetch {number}", fetch)
+            task.step(f"store {number}", did.append, number)
+            return number
+
+        def import_all():
+            with ThreadPoolExecutor(2) as pool:
+                futures = [pool.submit(one, number) for number in range(2)]
+            return [future.result() for future in futures if future.exception() is None]
+
+        return task.step("import", import_all)
+
+    @ff.handler(name="in_task")
+    async def in_task(task: Task):
+        async def one(number):
+            await task.step(f"fetch {number}", asyncio.to_thread, fetch)
+            await task.step(f"store {number}", did.append, number)
+            return number
+
+        async def import_all():
+            outcomes = await asyncio.gather(one(0), one(1), return_exceptions=True)
+            return [outcome for outcome in outcomes if isinstance(outcome, int)]
+
+        importing = asyncio.create_task(task.step("import", import_all))
+        try:
+            await task.step("other", asyncio.to_thread, may_end.wait, 5)
+        finally:
+            numbers = await importing
+        return numbers
+
+    async with ff:
+        worker = ff.worker(drain_timeout_s=0.05)
+        running, run = asyncio.create_task(worker.run()), await ff.submit(kind)
+        while len(begun) < 2:
+            await asyncio.sleep(0.005)
+        worker.stop()
+        await asyncio.sleep(0.2)
+        may_end.set()
+        await running
+        async with ff.worker():
+            assert await run.result() == [0, 1]
+    assert sorted(did) == [0, 1]

@@ -338,6 +338,7 @@ class Tries:
             active_branch.reset(in_branch)
         if has_failed:
             # A task group ignores its cancelled tasks, so the outcome may come from a part of the work.
+            self._journal.leased.lease.require_write()
             raise asyncio.CancelledError
         return value
 

@@ -616,6 +616,8 @@ class JournalCall(Call):
         """Keep the error that ends the call, and return whether it is an event to deliver."""
         if isinstance(error, (Interrupt, asyncio.CancelledError)):
             self._note_unwinding(error)
+        if isinstance(error, Interrupt) and self.is_journalled and self.may_spend:
+            self.branch.note_interrupted_call()
         if isinstance(error, (Interrupt, GeneratorExit)):
             return False
         self.error = error
