@@ -176,7 +176,7 @@ async def _require_ended(
 ) -> int:
     """Count the members of trees, and raise if one is open, has an open reader or is in another flow.
 
-    If ``keepers`` is given, another flow is no error: it is entered there by its id, with one such member.
+    If ``keepers`` is given, a member of another flow is stored there under that flow's id instead.
     """
     count = 0
     for root in roots:

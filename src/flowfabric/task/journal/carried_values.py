@@ -92,7 +92,7 @@ class _Collector:
             self._add_object(value)
 
     def _add_data(self, keys: tuple[object, ...], value: Any) -> None:
-        """Add a value's digest. What exists outside the run may change meanwhile, so it counts by name."""
+        """Add the digest of a value, or of its name if it is mutable and shared between runs."""
         names: dict[str, str] = {}
         if not is_a(value, (*SCALARS, tuple, frozenset)):
             names = (
@@ -226,7 +226,7 @@ class _PartWriter:
 
 
 def _plain(value: Any) -> Any:
-    """Return what stands for a value that MessagePack lacks. Any object counts with its class."""
+    """Convert a value that MessagePack cannot encode to its text, items, fields or class name."""
     if is_a(value, SCALARS):
         return str(value)
     return list(value) if is_a(value, deque) else _stored_fields(value) or type(value).__name__

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 EFFORT_MAX: Final = 500_000
 """The bytes of arguments that one run may go through for the calls of one name, in search of a proof."""
 RUN_EFFORT_MAX: Final = 10 * EFFORT_MAX
-"""The same for all calls of the run together."""
+"""The bytes of arguments that one run may go through for all its calls together."""
 _EFFORT_PER_TRY: Final = 50
 _DEPTH_MAX: Final = 3
 
@@ -109,7 +109,7 @@ class _Replacement:
 
 
 def _text_of(item: str | Enum) -> str:
-    """Return an item's text, or an empty string for an enum member whose value is none."""
+    """Return an item's text, or an empty string for an enum member whose value is not a string."""
     text = item.value if isinstance(item, Enum) else item
     return text if isinstance(text, str) else ""
 
