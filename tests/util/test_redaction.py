@@ -2,6 +2,7 @@
 
 import base64
 import time
+import timeit
 
 import pytest
 
@@ -144,9 +145,9 @@ def test_no_cut_leaves_a_part_of_a_secret(kind):
 )  # fmt: skip
 def test_masking_takes_linear_time(unit):
     def seconds(size):
-        text, began = unit * (size // len(unit)), time.process_time()
-        mask(text)
-        return time.process_time() - began
+        # timeit turns off the garbage collector, whose pauses depend on the tests that ran before.
+        text = unit * (size // len(unit))
+        return min(timeit.repeat(lambda: mask(text), timer=time.process_time, repeat=3, number=1))
 
     # Quadratic time would make the ratio 256.
     assert seconds(160_000) < 80 * max(seconds(10_000), 0.001)
