@@ -27,7 +27,7 @@ POLICIES: dict[str, ExecutionPolicy] = {}
 async def measure(url: str, *, commands: int = COMMANDS) -> list[Figure]:
     """Microseconds a command: check, decide, remember the outcome, build its part of the commit."""
     created = [creation_of() for _ in range(commands)]
-    working_set = WorkingSet()
+    working_set = _EmptyStore()
     create_us, _ = _time(created, working_set)
     claims = [claim_of(command.execution_id) for command in created]
     claim_us, claimed = _time(claims, working_set)
@@ -58,7 +58,7 @@ def _batch(commands: list[Any], working_set: WorkingSet) -> list[Any]:
     for command in commands:
         check(command)
         rule = RULES[type(command)]
-        work = _Open(working_set, Envelope(request_id="bench"))
+        work = Work(working_set, Envelope(request_id="bench"))
         answers.append(apply_rule(rule, command, rule.subject(command), work))
         working_set.absorb(work)
         works.append(work)
@@ -73,14 +73,14 @@ def _batch(commands: list[Any], working_set: WorkingSet) -> list[Any]:
     return answers
 
 
-class _Open(Work):
-    """A view in which every record that was not written is absent."""
+class _EmptyStore(WorkingSet):
+    """A working set in which every record that was not written is absent, so that no rule asks for a load."""
 
     __slots__ = ()
 
-    def peek(self, key: str) -> Any:
-        self._set.loaded.setdefault(key, None)
-        return super().peek(key)
+    def has(self, key: str) -> bool:
+        self.loaded.setdefault(key, None)
+        return True
 
 
 def creation_of() -> CreateExecutionArgs:

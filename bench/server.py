@@ -73,7 +73,7 @@ class Client:
         for path, body in bodies:
             form = MSGPACK if path.startswith("/v1/commands") else "application/json"
             writer.write(
-                f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: {form}\r\n"
+                f"POST {path} HTTP/1.1\r\nHost: {self._address}\r\nContent-Type: {form}\r\n"
                 f"FlowFabric-Namespace: bench\r\nContent-Length: {len(body)}\r\n\r\n".encode()
             )
             writer.write(body)

@@ -1,6 +1,25 @@
 import pytest
 
-from bench import calls, locks, offload, page
+from bench import calls, core, flows, latency, locks, offload, page, server, steps, throughput
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    ("benchmark_module", "sizes"),
+    [
+        (core, {"commands": 20}),
+        (throughput, {"executions": 160}),
+        (latency, {"rounds": 3}),
+        (steps, {"steps": 3}),
+        (flows, {"flows": 2, "parents": 3}),
+        pytest.param(server, {"single": 32, "many": 2}, marks=pytest.mark.subprocess),
+    ],
+    ids=lambda value: getattr(value, "__name__", "small"),
+)
+async def test_a_benchmark_runs_at_a_small_size(tmp_path, benchmark_module, sizes):
+    figures = await benchmark_module.measure(f"sqlite:///{tmp_path}/bench.db", **sizes)
+    assert figures[0].value > 0
 
 
 @pytest.mark.slow
