@@ -1,5 +1,5 @@
 # Five commands carry the daily work: check, test, docs, bench, demo.
-# Each sets up .venv by itself when that is missing or out of date.
+# Each sets up its environment by itself when that is missing or out of date.
 
 PYTHON ?= python3
 # For two cores: the third process works while a test waits for a server, a lease or a failover.
@@ -12,6 +12,9 @@ PLACE := $(shell pwd -P | cksum | cut -d ' ' -f 1)
 PACKAGES := .venv/.packages-$(PLACE)
 READY := .venv/.ready-$(PLACE)
 PY := .venv/bin/python
+INSTALL := PYTHON='$(PYTHON)' requirements/install
+GET_UV = command -v uv >/dev/null || $(MAKE) --silent .uv-venv/.ready
+TRY_UV = $(GET_UV) || echo 'uv is not available. Installing with pip, which takes longer.' >&2
 PYTEST := $(PY) -m pytest -n $(JOBS) --dist worksteal
 CODE := $(wildcard src tests bench examples tools deploy)
 
@@ -29,8 +32,8 @@ help: ## show this list
 	@echo
 	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, bench and demo.'
 
-demo: $(READY) ## run the document review example
-	@$(PY) examples/document_review/demo.py $(ARGS)
+demo: .demo-venv/.ready-$(PLACE) ## run the document review example
+	@PYTHONPATH="$$PWD/src" .demo-venv/bin/python examples/document_review/demo.py $(ARGS)
 
 test: $(READY) ## run the tests that need no server or subprocess, and the protocol and one run on every store
 	@$(PYTEST) --part quick $(ARGS)
@@ -122,31 +125,41 @@ dist: $(READY) ## build the wheel and the source archive in dist/
 	@$(PY) -m hatchling build
 
 lock: ## pin requirements/*.txt anew; UPGRADE=1 takes the newest versions allowed
-	@PYTHON='$(PYTHON)' requirements/lock $(if $(UPGRADE),--upgrade)
+	@$(GET_UV)
+	@requirements/lock $(if $(UPGRADE),--upgrade)
 
-clean: ## remove .venv, caches and build products
-	@rm -rf .venv .bench-venv .site-venv .lock-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+clean: ## remove the environments, caches and build products
+	@rm -rf .venv .bench-venv .demo-venv .site-venv .uv-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
+# Creates the environment that holds the target, with the packages of the first prerequisite.
+define SET_UP
+$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
+	echo 'make: $(PYTHON) is older than Python 3.11 or missing; name another one: make PYTHON=python3.12' >&2; exit 1; }; \
+echo "Setting up $(@D) from $< (packages listed: $$(grep -c '^[a-z]' $<))" \
+	&& $(PYTHON) -m venv --clear --without-pip $(@D) && $(INSTALL) $(@D) --require-hashes -r $< && touch $@
+endef
+
+.uv-venv/.ready: requirements/uv.txt
+	@$(SET_UP)
+
+.demo-venv/.ready-$(PLACE): requirements/run.txt
+	@$(SET_UP)
+
 $(PACKAGES): requirements/dev.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo 'make: $(PYTHON) is older than Python 3.11 or missing; name another one: make PYTHON=python3.12' >&2; exit 1; }
-	@echo 'Setting up .venv from requirements/dev.txt'
-	@$(PYTHON) -m venv --clear .venv
-	@{ command -v uv >/dev/null && uv pip install --quiet --python $(PY) --require-hashes -r requirements/dev.txt; } \
-		|| $(PY) -m pip install --quiet --disable-pip-version-check --no-compile --require-hashes -r requirements/dev.txt
-	@touch $@
+	@$(TRY_UV)
+	@$(SET_UP)
 
 $(READY): $(PACKAGES) pyproject.toml
-	@$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
+	@$(INSTALL) .venv --no-deps --no-build-isolation -e .
 	@touch $@
 
+# The peers run on the same interpreter as FlowFabric.
 .bench-venv/.ready: bench/systems/requirements.txt | $(READY)
 	@$(PY) -m venv --clear .bench-venv
-	@.bench-venv/bin/python -m pip install --quiet --disable-pip-version-check -r $<
+	@$(INSTALL) .bench-venv -r $<
 	@touch $@
 
 .site-venv/.ready-$(PLACE): requirements/site.txt
-	@$(PYTHON) -m venv --clear .site-venv
-	@.site-venv/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
-	@touch $@
+	@$(TRY_UV)
+	@$(SET_UP)

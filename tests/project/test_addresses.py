@@ -30,12 +30,12 @@ def test_no_file_names_a_path_of_one_machine() -> None:
     assert findings(MACHINE_PATH) == []
 
 
-@pytest.mark.parametrize("name", ["dev.txt", "run.txt", "site.txt"])
+@pytest.mark.parametrize("name", ["dev.txt", "run.txt", "site.txt", "uv.txt"])
 def test_a_lock_list_has_pins_and_hashes_and_no_address(name: str) -> None:
     text = (ROOT / "requirements" / name).read_text()
     assert lines_with(ADDRESS, text) == []
     entries = [entry for entry in re.split(r"\n(?=\S)", text) if entry.strip()]
-    assert len(entries) > 1
+    assert len(entries) == len(re.findall(r"\w==\d", text)) > 0
     for entry in entries:
         assert re.match(r"[a-z0-9-]+==\S+", entry), f"not pinned: {entry.splitlines()[0]}"
         assert "--hash=sha256:" in entry, f"without a hash: {entry.splitlines()[0]}"

@@ -42,7 +42,7 @@ def test_a_missing_command_is_seen() -> None:
     assert missing_commands("`make check`, `make tests`, `make docs`, `make bench`, `make demo`") == ["test"]
 
 
-@pytest.mark.parametrize("name", [".ci/run", "requirements/lock"])
+@pytest.mark.parametrize("name", [".ci/run", "requirements/install", "requirements/lock"])
 def test_a_script_can_be_run(name: str) -> None:
     assert os.access(ROOT / name, os.X_OK)
     assert (ROOT / name).read_text().startswith("#!")
