@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import tomllib
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
@@ -50,6 +51,7 @@ def load_scenarios(path: Path = LIST) -> list[Scenario]:
     return msgspec.convert(entries, list[Scenario])
 
 
+@cache
 def marked_tests(folders: Iterable[Path] = TEST_FOLDERS) -> dict[str, list[str]]:
     """Scenario -> the tests that carry its number, as ``path::name``."""
     found: dict[str, list[str]] = {}

@@ -4,6 +4,7 @@ import ast
 import re
 import tomllib
 from collections.abc import Iterator
+from functools import cache
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -166,9 +167,14 @@ def leads_somewhere(page: Path, link: str) -> bool:
     target = page.parent / path if path else page
     if not (anchor and target.exists()):
         return target.exists()
-    headings = re.findall(r"^#+ (.*)$", prose(target).lower(), re.MULTILINE)
-    anchors = [re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings]
-    return anchor in anchors or f'<a id="{anchor}">' in prose(target)
+    return anchor in anchors_of(target.resolve())
+
+
+@cache
+def anchors_of(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)$", prose(page).lower(), re.MULTILINE)
+    anchors = {re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings}
+    return anchors | set(re.findall(r'<a id="([^"]*)">', prose(page)))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
