@@ -3,7 +3,8 @@
 
 PYTHON ?= python3
 # For two cores: the third process works while a test waits for a server, a lease or a failover.
-JOBS ?= 3
+# The tests of `make test` seldom wait, so a third process would only collect them once more.
+JOBS ?= $(if $(filter test,$@),2,3)
 ARGS ?=
 UPGRADE ?=
 
@@ -15,7 +16,7 @@ PY := .venv/bin/python
 INSTALL := PYTHON='$(PYTHON)' requirements/install
 GET_UV = command -v uv >/dev/null || $(MAKE) --silent .uv-venv/.ready
 TRY_UV = $(GET_UV) || echo 'uv is not available. Installing with pip, which takes longer.' >&2
-PYTEST := $(PY) -m pytest -n $(JOBS) --dist worksteal
+PYTEST = $(PY) -m pytest -n $(JOBS) --dist worksteal
 CODE := $(wildcard src tests bench examples tools deploy)
 
 # Tests start hundreds of processes, each of which would compile all that it imports.
@@ -35,7 +36,7 @@ help: ## show this list
 demo: .demo-venv/.ready-$(PLACE) ## run the document review example
 	@PYTHONPATH="$$PWD/src" .demo-venv/bin/python examples/document_review/demo.py $(ARGS)
 
-test: $(READY) ## run the tests that need no server or subprocess, and the protocol and one run on every store
+test: $(READY) ## run the quick tests of every package, and the protocol and one run on every store
 	@$(PYTEST) --part quick $(ARGS)
 
 test-all: $(READY) ## run the tests of make test and make test-rest
@@ -44,7 +45,7 @@ test-all: $(READY) ## run the tests of make test and make test-rest
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
 	@$(PY) -m pytest tests/browser $(ARGS)
 
-test-rest: $(READY) ## run the tests that make test leaves out: servers, subprocesses, other backends and searches
+test-rest: $(READY) ## run the tests that make test leaves out: servers, subprocesses, slow tests and further cases
 	@$(PYTEST) --part rest $(ARGS)
 
 test-failover: $(READY) ## test workers while standbys are promoted, Sentinels fail over and servers refuse them

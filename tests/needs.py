@@ -1,6 +1,6 @@
-"""The pytest plugin that divides the suite into ``make test`` and ``make test-rest`` by each test's needs.
+"""The pytest plugin that divides the suite into ``make test`` and ``make test-rest``.
 
-A test is in the rest if it has one of the markers in ``NEEDS``, unless it is also marked ``essential``.
+``make test`` runs each test's first case without a marker of ``REST``, and all ``essential`` cases.
 A parameter that names a database server implies the marker ``server``, and Hypothesis implies ``exhaustive``.
 A test without a declared need fails if it starts a process, binds a socket or asks for a database server.
 """
@@ -18,10 +18,11 @@ from hypothesis import is_hypothesis_test
 from tests import servers
 
 NEEDS = ("server", "subprocess", "other_backend", "exhaustive")
+REST = (*NEEDS, "library", "realtime", "slow")
 """The markers are described in ``pyproject.toml``."""
 NAMES_A_SERVER = re.compile(r"([a-z]+ )?(postgres|valkey|cluster|asyncpg|psycopg)( [a-z]+)*")
 """Matches the name of a store or a driver, such as ``valkey cluster``, and no URL."""
-MODULE_NEEDS = re.compile(rf"^pytestmark = (\[[^\]]*)?pytest\.mark\.({'|'.join(NEEDS)})\b", re.MULTILINE)
+MODULE_MARKER = re.compile(rf"^pytestmark = (\[[^\]]*)?pytest\.mark\.({'|'.join(REST)})\b", re.MULTILINE)
 GUARDED = [
     (subprocess.Popen, "__init__", "subprocess"),
     (multiprocessing.process.BaseProcess, "start", "subprocess"),
@@ -34,6 +35,8 @@ GUARDED = [
 """These are replaced while a test without needs runs. An audit hook would slow down every call of ``id``."""
 
 REFUSALS = pytest.StashKey[list]()
+IS_QUICK = pytest.StashKey[bool]()
+FIRST_CASES = pytest.StashKey[dict]()
 
 
 def pytest_addoption(parser):
@@ -45,22 +48,27 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Skip the import of a module whose tests are all in the rest: some import libraries for seconds."""
-    if _part(config) == "quick" and collection_path.match("test_*.py") and _is_rest_module(collection_path):
+    """Skip the import of a module or folder whose tests are all in the rest: some take seconds."""
+    if _part(config) != "quick":
+        return None
+    modules = [collection_path] if collection_path.match("test_*.py") else collection_path.rglob("test_*.py")
+    if all(map(_is_rest_module, modules)):
         return True
     return None  # False would override pytest's other reasons to ignore a path
 
 
+@pytest.hookimpl(trylast=True)  # after the hooks that add markers
 def pytest_itemcollected(item):
     if hasattr(item, "callspec") and any(map(NAMES_A_SERVER.fullmatch, item.callspec.id.split("-"))):
         item.add_marker("server")
     if is_hypothesis_test(item.obj):
         item.add_marker("exhaustive")
+    item.stash[IS_QUICK] = _is_quick(item)  # before the order is shuffled
 
 
 def pytest_collection_modifyitems(config, items):
     if part := _part(config):
-        items[:] = [item for item in items if _is_quick(item) == (part == "quick")]
+        items[:] = [item for item in items if item.stash[IS_QUICK] == (part == "quick")]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -97,14 +105,19 @@ def _has_needs(item):
 @cache
 def _is_rest_module(path):
     text = path.read_text("utf-8")
-    return MODULE_NEEDS.search(text) is not None and "mark.essential" not in text
+    return MODULE_MARKER.search(text) is not None and "mark.essential" not in text
 
 
 def _is_quick(item):
     # The quick part never sees such a module, so the rest must run all of it, whatever markers hooks add.
     if _is_rest_module(item.path):
         return False
-    return not _has_needs(item) or item.get_closest_marker("essential") is not None
+    markers = {marker.name for marker in item.iter_markers()}
+    if "essential" in markers:
+        return True
+    if not markers.isdisjoint(REST):
+        return False
+    return item is item.parent.stash.setdefault(FIRST_CASES, {}).setdefault(item.originalname, item)
 
 
 def _refusing(function, need, refusals):

@@ -17,6 +17,8 @@ from flowfabric.worker.dry_run import dry_run
 from tests.app.clients import explain
 from tests.simulations import on
 
+pytestmark = pytest.mark.slow
+
 LARGE = "x" * 2_000
 
 

@@ -84,6 +84,7 @@ def decline():
     raise error
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("offloads", [False, True])
 async def test_every_kind_of_value_is_stored_through_the_codecs(simulating, tmp_path, offloads):
@@ -143,6 +144,7 @@ async def test_every_kind_of_value_is_stored_through_the_codecs(simulating, tmp_
     assert not any(SECRET.encode() in path.read_bytes() for path in tmp_path.glob("blobs/*"))
 
 
+@pytest.mark.slow
 @everywhere
 async def test_size_limits_count_after_the_codecs(simulating, tmp_path):
     ff, large = coded_app(Offload(tmp_path)), os.urandom(3_000_000)
@@ -161,6 +163,7 @@ async def test_size_limits_count_after_the_codecs(simulating, tmp_path):
         assert await ff.state("a", bytes) == large
 
 
+@pytest.mark.slow
 async def test_a_value_that_is_too_large_after_the_codecs_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(offload, "BLOB_BYTES_MAX", 2_000_000)
     for codec, message in ((Compress(), "limit is 1048576"), (Offload(tmp_path), "limit is 2000000")):
@@ -178,6 +181,7 @@ async def test_a_value_that_is_too_large_after_the_codecs_is_refused(tmp_path, m
                 await ff.submit("other", os.urandom(3_000_000))
 
 
+@pytest.mark.slow
 async def test_older_values_stay_readable_and_a_missing_codec_holds_back_and_never_gives_raw_bytes(tmp_path):
     url = f"sqlite:///{tmp_path}/app.db"
     plain, coded = FlowFabric(url), coded_app(url=url)
@@ -247,6 +251,7 @@ async def test_a_run_is_held_back_while_decode_fails_and_then_continues(part):
         assert await run.result() == value
 
 
+@pytest.mark.slow
 async def test_if_encode_fails_nothing_is_submitted_and_a_step_is_not_repeated():
     codec, calls = Compress(), []
     ff = coded_app(codec)
@@ -327,6 +332,7 @@ async def test_a_users_bytes_that_look_like_a_coded_value_stay_as_they_are():
         assert await (await ff.submit(ff.handler(echo), forged)).result() == forged
 
 
+@pytest.mark.slow
 async def test_the_page_shows_the_codec_and_the_size(tmp_path):
     url = f"sqlite:///{tmp_path}/app.db"
     async with coded_app(url=url) as ff, FlowFabric(url) as server:
@@ -430,6 +436,7 @@ async def test_two_sweeps_remove_only_the_blobs_that_nothing_refers_to(simulatin
     assert (tmp_path / "blobs" / "notes.txt").exists()
 
 
+@pytest.mark.slow
 async def test_workers_sweep_once_a_day_and_never_the_blobs_of_another_store(tmp_path, monkeypatch):
     monkeypatch.setattr(blob_sweeps, "CHECK_S", 0.01)
     codec = Offload(tmp_path / "blobs", above=0)

@@ -55,6 +55,7 @@ async def test_submit_many_stores_the_right_items_and_no_blob_of_a_wrong_one(tmp
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"word" in path.read_bytes()]
 
 
+@pytest.mark.slow
 async def test_a_wrong_item_is_refused_in_a_transaction(tmp_path):
     url, codec = f"sqlite:///{tmp_path}/app.db?synchronous=NORMAL", Encrypt({"key": os.urandom(32)})
     async with FlowFabric(url, codec=codec) as served, FlowFabric(url, codec=codec) as submitter:
@@ -72,6 +73,7 @@ async def test_a_wrong_item_is_refused_in_a_transaction(tmp_path):
         assert await served.runs().count() == 2
 
 
+@pytest.mark.slow
 async def test_a_wrong_item_from_before_the_declaration_holds_its_batch_back_with_a_remedy(ff):
     handler = ff.handler(lock="a", overlap=BATCH)(total)
     async with simulate(ff) as sim:

@@ -10,6 +10,8 @@ from flowfabric.testing import simulate
 from tests.engine.losses import losing
 from tests.simulations import START
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[None, Encrypt({"one": bytes(32)})], ids=["plain", "encrypted"])
 def ff(request):

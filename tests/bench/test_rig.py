@@ -36,6 +36,7 @@ def test_lost_or_repeated_work_invalidates_a_run(values) -> None:
         require_each_once([Mark(value, 0) for value in values], 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("foreign_s", [0, 10**6])
 def test_variants_take_turns_and_a_busy_machine_brings_a_warning(foreign_s, monkeypatch, capsys) -> None:
     sizes, figures, readings = [], iter([1, 10, 9, 20, 2, 90]), iter([0, foreign_s] * 6)

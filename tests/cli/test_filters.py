@@ -14,6 +14,7 @@ class Terminal(io.StringIO):
         return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stdin", "code", "state"),
     [(Terminal("y\n"), 0, "cancelled"), (Terminal("\n"), 1, "waiting"), (io.StringIO("y\n"), 1, "waiting")],
@@ -26,6 +27,7 @@ def test_a_filter_is_counted_and_needs_a_yes_from_a_terminal(shell, monkeypatch,
     assert (shell.state(chosen), shell.state(other)) == (state, "waiting")
 
 
+@pytest.mark.slow
 def test_each_verb_prints_how_many_it_has_changed(shell):
     shell.submit("mail", None, "--tag", "shop.id=7")
     verbs = ("replay", "pause", "pause", "unpause", "cancel", "replay")

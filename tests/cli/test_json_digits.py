@@ -50,6 +50,7 @@ def run_until(shell, state, kind, value=""):
     return asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["submit", "flow", "schedule", "replay"])
 def test_an_input_is_stored_shown_and_exported_with_its_digits(shell, way):
     def send(value):
@@ -95,6 +96,7 @@ def test_results_steps_notes_and_frames_are_printed_with_their_digits(shell):
         assert all(part in printed for part in parts), (words, printed)
 
 
+@pytest.mark.slow
 def test_edited_arguments_are_sent_and_listed_with_their_digits(shell):
     execution_id = run_until(shell, "suspended", "ask")
     answer = f'{{"arguments":{{"amounts":{NUMBERS}}}}}'
@@ -103,6 +105,7 @@ def test_edited_arguments_are_sent_and_listed_with_their_digits(shell):
     assert shell.out("approvals", "--json").count(NUMBERS) == 2
 
 
+@pytest.mark.slow
 def test_a_link_has_the_digits_of_its_choices(shell):
     execution_id = run_until(shell, "suspended", "wait")
     link = shell.out(

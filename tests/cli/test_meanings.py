@@ -14,6 +14,8 @@ from flowfabric.sync import FlowFabric
 from flowfabric.testing import simulate
 from tests.cli.commands import NOBODY, PARSERS, options_of, words_of
 
+pytestmark = pytest.mark.slow
+
 FILTER = {
     "--kind": "order",
     "--state": "running",

@@ -184,6 +184,7 @@ def test_cancel_in_json_prints_one_line_for_each_id(shell: Shell) -> None:
     assert refused["error"]["code"] == "execution_not_found"
 
 
+@pytest.mark.slow
 def test_an_ended_execution_can_be_replayed_and_a_waiting_one_not(shell: Shell) -> None:
     execution_id = shell.submit("greet", 1)
     assert shell.run("replay", execution_id)[0] == 1
@@ -554,6 +555,7 @@ def test_a_quota_policy_is_created_and_shown(shell: Shell) -> None:
     assert "2 in 60 s" in shell.out("quota", "show", "llm")
 
 
+@pytest.mark.slow
 def test_retention_removes_older_ended_work_and_prints_the_counts(shell: Shell) -> None:
     ended, waiting = shell.submit("greet", 1), shell.submit("greet", 2)
     shell.run("cancel", ended)

@@ -2,6 +2,8 @@
 
 import re
 
+import pytest
+
 from flowfabric.cli.base_parser import ActionParser
 from flowfabric.cli.parser import build_parser
 from flowfabric.cli.reference import verb_parsers
@@ -19,6 +21,7 @@ def help_pages(parser):
         yield from help_pages(command)
 
 
+@pytest.mark.slow
 def test_no_help_says_execution():
     pages = [" ".join(page.split()) for page in help_pages(build_parser())]
     for command in ("submit", "worker", "schedule trigger", "flow cancel"):

@@ -75,6 +75,7 @@ async def traces(sim, marker=MARKER):
     return [item for item in items if marker in repr(item)]
 
 
+@pytest.mark.slow
 @everywhere
 async def test_nothing_of_a_deleted_run_is_left_and_other_runs_are_untouched(ff, sim):
     run, other = await asyncio.gather(order(ff, MARKER, key_window=math.inf), order(ff, "Musterfrau"))
@@ -158,6 +159,7 @@ async def test_an_open_descendant_or_reader_is_named(ff, sim):
     assert await ff.runs(kind="part").count() == 3
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_filter_deletes_the_other_runs_and_names_the_open_one(ff, sim, monkeypatch):
     monkeypatch.setattr(bulk, "ROUND", 2)
@@ -220,6 +222,7 @@ async def test_every_key_that_has_joined_a_run_is_freed(ff, sim):
         assert not again.duplicate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interrupted", ["_free_keys", "_mark_and_finish", "remove_all"])
 async def test_an_interrupted_deletion_is_finished_in_the_background(ff, sim, monkeypatch, interrupted):
     async def crash(*_):

@@ -125,6 +125,7 @@ async def test_a_rerun_repeats_no_record_and_a_retried_step_logs_again(ff, sim):
     assert [record.attempt for record in await run.logs()] == [0, 0, 0, 0, 0, 1, 2, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resident", [False, True])
 async def test_long_loops_and_branches_log_each_line_once(ff, simulating, monkeypatch, resident):
     monkeypatch.setattr(log_rules, "MARKS_KEPT", 4)
@@ -207,6 +208,7 @@ async def test_a_fresh_replay_logs_again_and_one_with_its_journal_does_not(ff, s
     assert await messages(run) == ["start", "one"] * 2
 
 
+@pytest.mark.slow
 @everywhere
 async def test_each_attempt_keeps_its_newest_records_and_cuts_long_ones(ff, sim):
     @ff.handler
@@ -228,6 +230,7 @@ async def test_each_attempt_keeps_its_newest_records_and_cuts_long_ones(ff, sim)
     assert await sim.engine.store.read_frames(f"{run.execution_id}/0/log") == []
 
 
+@pytest.mark.slow
 async def test_many_large_records_are_all_stored_before_the_run_ends(ff, sim):
     @ff.handler
     def order() -> None:

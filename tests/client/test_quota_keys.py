@@ -10,6 +10,8 @@ from flowfabric import FlowFabric, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
 from tests.simulations import START, everywhere
 
+pytestmark = pytest.mark.slow
+
 NAMES = [key + number for number in "012345" for key in "ab"]
 
 

@@ -64,6 +64,7 @@ async def test_a_rare_kind_is_on_the_first_page(ff, sim, monkeypatch):
     assert await ff.runs(kind="common").count() == 12
 
 
+@pytest.mark.slow
 @everywhere
 async def test_the_failed_children_of_a_run_are_on_the_first_page(ff, sim, monkeypatch):
     ff.handler(name="part")(lambda number: 1 // number)

@@ -21,6 +21,8 @@ from flowfabric.task.journal.step_values import return_type
 from tests.codec import samples
 from tests.codec.samples import Parts, picture
 
+pytestmark = pytest.mark.library
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable
     from pathlib import PurePosixPath

@@ -37,6 +37,8 @@ from tests.codec.samples import (
 )
 from tests.worker.stage import work_once
 
+pytestmark = pytest.mark.library
+
 RESULTS = TYPED | UNVALIDATED
 
 

@@ -33,6 +33,8 @@ from flowfabric.codec import (
 from flowfabric.core.payload_marks import with_labels, without_marks
 from tests.codec.samples import Charged, Event, Refunded
 
+pytestmark = pytest.mark.library
+
 
 class Colour(enum.Enum):
     RED = "red"

@@ -23,6 +23,8 @@ from flowfabric.codec import (
     encode_value,
 )
 
+pytestmark = pytest.mark.library
+
 
 class Base(orm.MappedAsDataclass, orm.DeclarativeBase):
     pass

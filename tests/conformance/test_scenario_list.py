@@ -4,6 +4,8 @@ import pytest
 
 from tests.scenarios import is_test, load_scenarios, marked_tests, render_scenarios
 
+pytestmark = pytest.mark.slow
+
 SCENARIOS = load_scenarios()
 MARKED = marked_tests()
 

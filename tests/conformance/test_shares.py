@@ -1,5 +1,7 @@
 """The scenarios of budgets, quotas and their retention, with every record split as soon as it has room."""
 
+import pytest
+
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance import (
     AdmissionConformance,
@@ -10,6 +12,8 @@ from flowfabric.testing.conformance import (
 )
 from flowfabric.testing.harness import Bed
 from flowfabric.testing.shares import ForcedEscrow
+
+pytestmark = pytest.mark.other_backend
 
 
 class SplitBed(Bed):

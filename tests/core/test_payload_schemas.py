@@ -140,6 +140,7 @@ def test_a_schema_that_is_none_or_never_ends_refuses_nothing(schema):
     assert payload_misfit(schema, b'{"cents":1}', "json") is None
 
 
+@pytest.mark.slow
 def test_a_payload_that_takes_long_to_compare_is_left_to_the_reader():
     many = json.dumps([1] * STEPS_MAX + ["x"]).encode()
     assert payload_misfit(schema_of(list[int]), many, "json") is None
@@ -249,6 +250,7 @@ def test_a_reference_without_a_target_is_warned_of_and_the_rest_is_still_checked
     assert "schema= does not support $ref: #/$defs/gone" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_wrong_answer_too_large_for_the_engine_is_set_aside_by_the_worker(ff, sim, caplog):
     schema = {"properties": {"ids": {"items": {"type": "integer"}}, "amount": {"maximum": 100}}}
 

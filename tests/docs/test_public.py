@@ -101,6 +101,7 @@ def test_every_error_and_contract_type_has_an_entry(module, page):
     assert [name for name in classes if f"`{name}`" not in text] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("owner", "variable"), [(FlowFabric, "ff"), (Task, "task"), (Run, "run")])
 def test_every_public_method_appears_in_a_guide_or_its_reference_page(owner, variable):
     names = [name for name in dir(owner) if not name.startswith("_")]
@@ -108,6 +109,7 @@ def test_every_public_method_appears_in_a_guide_or_its_reference_page(owner, var
     assert [name for name in names if f"#### {owner.__name__}.{name}\n" not in reference(API)] == []
 
 
+@pytest.mark.slow
 def test_unpacked_options_become_keyword_parameters(tmp_path, monkeypatch):
     (tmp_path / "unpacked_options.py").write_text(
         textwrap.dedent('''

@@ -64,6 +64,7 @@ def test_every_operation_has_a_row_without_an_empty_cell() -> None:
     assert [row for row in found if not all(cell.strip("`") for cell in row)] == []
 
 
+@pytest.mark.slow
 def test_every_operation_is_tested() -> None:
     """By name, in the conformance table, or through the client method that sends it."""
     code = "".join(path.read_text() for folder in TEST_FOLDERS for path in folder.rglob("*.py"))
@@ -177,6 +178,7 @@ def anchors_of(page: Path) -> set[str]:
     return anchors | set(re.findall(r'<a id="([^"]*)">', prose(page)))
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_link_has_a_target(page: Path) -> None:
     links = {link for link in LINK.findall(prose(page)) if ":" not in link}

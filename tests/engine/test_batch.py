@@ -80,6 +80,7 @@ async def test_commands_that_are_sent_together_share_one_commit(bed):
     assert bed.store.loads == 1
 
 
+@pytest.mark.slow
 async def test_large_payloads_are_spread_over_commits(bed):
     largest = bytes(PAYLOAD_BYTES_MAX)
     await bed.engine.execute_many([bed.creation(input_payload=largest) for _ in range(20)])
@@ -180,6 +181,7 @@ async def test_the_callers_of_a_cancelled_commit_get_unavailable():
         await bed.create()
 
 
+@pytest.mark.slow
 async def test_a_batch_has_a_bound(bed):
     await bed.engine.execute_many([bed.creation() for _ in range(2 * BATCH_MAX + 1)])
     assert len(bed.store.commits) == 3

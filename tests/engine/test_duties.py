@@ -237,6 +237,7 @@ async def promoted_before(bed, name):
     return sum(len(commit.changes) for commit in commits[:at])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timer", ["lease", "attempt timeout"])
 async def test_a_timer_of_running_work_overtakes_a_backlog_of_delays(bed, timer):
     await delayed(bed, 3 * PAGE)
@@ -248,6 +249,7 @@ async def test_a_timer_of_running_work_overtakes_a_backlog_of_delays(bed, timer)
     assert await promoted_before(bed, "expired") == PAGE
 
 
+@pytest.mark.slow
 async def test_a_deadline_that_passes_during_a_backlog_overtakes_it_and_a_later_delay_does_not(bed):
     await delayed(bed, 4 * PAGE)
     later = await bed.create(delay_until=bed.clock.now_ms + 2_500)

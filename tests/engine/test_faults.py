@@ -48,6 +48,7 @@ def decided(monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 async def test_a_conflict_is_tried_again(bed):
     execution_id = await bed.create()
     bed.store.conflicts = CONFLICTS_MAX - 1
@@ -55,6 +56,7 @@ async def test_a_conflict_is_tried_again(bed):
     assert (await bed.execution(execution_id)).priority == 5
 
 
+@pytest.mark.slow
 @pytest.mark.scenario("FAULT-003")
 @pytest.mark.scenario("SUSP-030")
 async def test_a_conflict_that_stays_ends_in_contention_and_nothing_changed(bed):
@@ -85,6 +87,7 @@ async def test_a_command_that_built_on_a_conflicting_command_is_repeated_with_it
     assert (record.priority, record.tags) == (5, {"owner.name": "x"})
 
 
+@pytest.mark.slow
 async def test_contention_of_one_does_not_fail_those_beside_it(bed):
     contended, calm = await bed.create(), await bed.create()
     bed.store.conflicts = CONFLICTS_MAX
@@ -95,6 +98,7 @@ async def test_contention_of_one_does_not_fail_those_beside_it(bed):
     assert (await bed.execution(contended)).priority == 0
 
 
+@pytest.mark.slow
 async def test_a_lost_commit_beside_contention_is_never_answered_as_done(bed, monkeypatch):
     """Both are in conflict until the last try, when only the first is, and the rest's commit is lost."""
     contended, lost = await bed.create(), await bed.create()

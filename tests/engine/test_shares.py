@@ -119,6 +119,7 @@ USERS = {
 }
 
 
+@pytest.mark.slow
 def test_every_module_that_uses_a_record_with_shares_is_known_to_handle_them():
     source = Path(flowfabric.__file__).parent
     texts = {path.relative_to(source).as_posix(): path.read_text() for path in source.rglob("*.py")}

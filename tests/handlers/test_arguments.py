@@ -104,6 +104,7 @@ def test_the_sync_api_takes_bound_calls():
         assert [run.result() for run in ff.submit_many(adder, [adder.bind(3, 4)])] == [7]
 
 
+@pytest.mark.slow
 async def test_a_transaction_takes_a_bound_call(tmp_path):
     ff = FlowFabric(f"sqlite:///{tmp_path}/work.db")
     adder = ff.handler(add)
@@ -118,6 +119,7 @@ async def test_a_transaction_takes_a_bound_call(tmp_path):
             assert await run.result(timeout=30) == 3
 
 
+@pytest.mark.slow
 async def test_forks_and_crash_tests_take_a_bound_call(ff):
     @ff.handler
     async def join(task: Task, left: str, right: str) -> str:
@@ -423,6 +425,7 @@ def test_an_argument_that_would_not_arrive_intact_is_refused_by_name(ff):
         take.bind(object(), 1)
 
 
+@pytest.mark.slow
 async def test_an_optional_parameter_that_no_input_fills_may_have_any_annotation(ff, simulating):
     @ff.handler
     async def fetch(a: int, b: int, client: "Undefined" = None) -> int:  # noqa: F821

@@ -145,6 +145,7 @@ def test_in_djangos_database_a_task_needs_nothing_to_run_after_the_commit():
     assert task.get_result(result.id).status == "READY"
 
 
+@pytest.mark.essential
 def test_a_task_sends_its_signals_and_keeps_its_value():
     heard = []
 

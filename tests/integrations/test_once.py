@@ -18,6 +18,8 @@ from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.library
+
 
 @pytest.fixture(params=["sqlite", "psycopg", "async psycopg", "asyncpg"])
 def database(request, tmp_path):

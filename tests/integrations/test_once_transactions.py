@@ -15,6 +15,8 @@ from flowfabric.task.journal.step_values import step_bytes
 from tests.integrations.payments import Database, Payment, pay
 from tests.postgres import schema_of
 
+pytestmark = pytest.mark.library
+
 SQLITE = ["pysqlite", "aiosqlite"]
 POSTGRES = ["psycopg", "async psycopg", "psycopg2", "asyncpg"]
 SERIALIZABLE = {"isolation_level": "SERIALIZABLE"}

@@ -73,6 +73,7 @@ def test_every_code_that_is_exempt_from_coverage_exists():
     assert set(errors.all_codes()) >= NEVER_HERE.keys()
 
 
+@pytest.mark.slow
 def test_the_codes_to_see_are_those_that_rules_raise():
     assert {"stale_lease", "cycle_detected", "invalid_kid", "contention", "events_trimmed"} <= codes_to_see()
     assert codes_to_see().isdisjoint({"store_corrupt", "run_failed", "flow_fabric_error"})
@@ -92,6 +93,8 @@ async def test_the_program_that_is_printed_fails_again(tmp_path):
         await names["test_found_by_the_model"](tmp_path)
 
 
+@pytest.mark.essential
+@pytest.mark.slow
 async def test_a_rule_that_breaks_is_found(tmp_path, monkeypatch):
     from flowfabric.core.registry import RULES
 

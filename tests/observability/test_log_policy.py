@@ -162,6 +162,7 @@ async def test_a_thread_that_inherits_a_context_logs_only_into_the_run_that_call
             assert [record.message for record in await other.logs()] == ["second", "second"]
 
 
+@pytest.mark.slow
 async def test_loguru_attributes_an_intercepted_record_to_the_code_that_logged_it(
     simulating, ff, monkeypatch
 ):

@@ -150,6 +150,7 @@ def test_a_path_is_counted_by_its_template_and_a_verb_by_its_name_if_it_is_one(m
     assert value(metrics, "ff_http_requests_total", method=OTHER, path="unknown", status="405") == 1
 
 
+@pytest.mark.slow
 async def test_claims_that_never_end_are_forgotten(app: FlowFabric, metrics: Metrics) -> None:
     await app.submit("resize")
     done = await claim_one(app)

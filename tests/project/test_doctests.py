@@ -15,6 +15,7 @@ MODULES = [
 ]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("module", MODULES)
 def test_the_examples_of_a_module_hold(module):
     failed, attempted = doctest.testmod(import_module(module), verbose=False)

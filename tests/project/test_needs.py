@@ -24,12 +24,22 @@ def test_property(value): pass
 @pytest.mark.subprocess
 def test_process(): subprocess.run(["true"])
 
-@pytest.mark.parametrize("store", ["memory", "postgres", "valkey cluster", "valkey://host"])
+@pytest.mark.parametrize("store", ["postgres", "valkey cluster", "valkey://host", "memory"])
 def test_store(store): pass
 
 @pytest.mark.essential
-@pytest.mark.parametrize("store", ["valkey"])
+@pytest.mark.parametrize("store", ["valkey", "memory"])
 def test_protocol(store): pass
+
+@pytest.mark.parametrize("cost", [
+    pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("slow", "realtime", "library")
+])
+def test_cost(cost): pass
+
+class TestBase:
+    def test_method(self): pass
+
+class TestHeir(TestBase): pass
 """
 WHOLE_MODULE = """
 import pathlib
@@ -61,12 +71,23 @@ def test_caught():
     with contextlib.suppress(BaseException):
         subprocess.run(["true"])
 """
-QUICK = {"test_plain", "test_store[memory]", "test_store[valkey://host]", "test_protocol[valkey]"}
+QUICK = {
+    "test_plain",
+    "test_store[valkey://host]",
+    "test_protocol[valkey]",
+    "test_protocol[memory]",
+    "TestBase::test_method",
+    "TestHeir::test_method",
+}
 REST = {
     "test_process",
     "test_property",
     "test_store[postgres]",
     "test_store[valkey cluster]",
+    "test_store[memory]",
+    "test_cost[slow]",
+    "test_cost[realtime]",
+    "test_cost[library]",
     "test_module",
     "test_inherited",
 }
@@ -102,9 +123,11 @@ def run_pytest(tmp_path):
         ([], QUICK | REST),
         (["--part", "quick"], QUICK),
         (["--part", "rest"], REST),
+        (["--part", "quick", "-p", "randomly", "--randomly-seed=1"], QUICK),
+        (["--part", "rest", "-p", "randomly", "--randomly-seed=2"], REST),
         (["--part", "quick", "tests"], QUICK | REST),
     ],
-    ids=["all", "quick", "rest", "named folder"],
+    ids=["all", "quick", "rest", "quick, shuffled", "rest, shuffled", "named folder"],
 )
 def test_a_part_runs_the_tests_with_its_needs(run_pytest, tmp_path, arguments, expected):
     assert run_pytest(*arguments) == dict.fromkeys(expected, "PASSED")

@@ -99,6 +99,7 @@ def test_only_the_process_pool_has_pipes_that_pickle() -> None:
     assert users == [ROOT / "src" / "flowfabric" / "task" / "processes.py"]
 
 
+@pytest.mark.slow
 def test_secrets_are_compared_in_constant_time() -> None:
     assert found_in(sources_with(*SECRET_WORDS), lambda text: compared_secrets(ast.parse(text))) == []
     holders = [path for path in SOURCES if path.name in HOLD_DIGESTS_OF_SECRETS]
@@ -106,6 +107,7 @@ def test_secrets_are_compared_in_constant_time() -> None:
     assert found_in(holders, lambda text: compared_secrets(ast.parse(text), DIGEST_OF_SECRET)) == []
 
 
+@pytest.mark.slow
 def test_no_fault_is_swallowed_on_the_way_to_a_client() -> None:
     served = [path for path in SOURCES if {"server", "remote"} & set(path.parts)]
     assert found_in(served, swallowed) == []
@@ -162,6 +164,7 @@ OUR_NAMES = {
 """What may be put into the text of a statement: names of tables and columns, and parts made of those."""
 
 
+@pytest.mark.slow
 def test_statements_are_made_of_our_own_names_only() -> None:
     stores = [path for path in SOURCES if {"sqlite", "postgres"} & set(path.parts)]
     filled = {what for path in stores for what in filled_in(ast.parse(path.read_text(encoding="utf-8")))}
@@ -229,6 +232,7 @@ def test_every_package_is_pinned_by_its_hash() -> None:
         assert "://" not in path.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_the_page_names_tests_that_there_are() -> None:
     named = re.findall(r"`(test_\w+\.py)(?:::(test_\w+))?`", PAGE)
     assert len(named) >= 40

@@ -11,6 +11,7 @@ IMPORTS_A_TEST_FILE = re.compile(
 )
 
 
+@pytest.mark.slow
 def test_no_module_imports_a_test_file():
     found = [
         f"{path.relative_to(ROOT)}: {statement.strip()}"

@@ -107,6 +107,7 @@ async def test_a_branch_inside_a_step_belongs_to_that_step(ff, sim) -> None:
     assert shop.asked == {"lamp": 2, "chair": 2}
 
 
+@pytest.mark.slow
 async def test_threads_without_an_order_may_use_each_name_once(ff, sim) -> None:
     def price(task: SyncTask, name: str) -> str:
         return task.step(name, lambda: name)
@@ -125,6 +126,7 @@ async def test_threads_without_an_order_may_use_each_name_once(ff, sim) -> None:
     assert "Give each use a name of its own" in view.failure_reason
 
 
+@pytest.mark.slow
 async def test_reports_of_usage_in_threads_count_once_in_any_order(ff, sim) -> None:
     await ff.create_budget("team")
 

@@ -56,6 +56,7 @@ async def test_a_cleanup_that_outlives_wait_for_keeps_its_place(ff, options):
         assert await (await ff.submit(hold_seat)).result() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paused_run", [1, 2])
 async def test_an_anyio_scope_that_is_overdue_in_one_run_ends_its_step_in_both(ff, sim, did, paused_run):
     @ff.handler

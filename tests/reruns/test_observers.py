@@ -18,6 +18,8 @@ from flowfabric import FlowFabric, Task
 from flowfabric.reruns import hook_checks
 from tests.worker.stage import until, working
 
+pytestmark = pytest.mark.library
+
 
 @contextmanager
 def opentelemetry():

@@ -14,6 +14,8 @@ from flowfabric.reruns.permits import advance_permit
 from tests.worker.reruns import HOUR, app_of, begin
 from tests.worker.stage import working
 
+pytestmark = pytest.mark.slow
+
 SOON = 20
 """Seconds. It is less than a re-run waits for a missing call."""
 

@@ -127,6 +127,7 @@ async def test_a_step_that_ends_in_its_thread_during_a_hand_over_is_recorded(app
     assert (await names_in(app, run), did) == (["charge"], [])
 
 
+@pytest.mark.slow
 async def test_a_run_is_handed_over_although_its_step_never_ends_in_its_thread(app):
     is_running, may_end = threading.Event(), threading.Event()
 

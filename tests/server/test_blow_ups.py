@@ -41,12 +41,14 @@ class Steps(list[str]):
         return super().__iter__()
 
 
+@pytest.mark.slow
 async def test_a_chain_of_100_000_is_refused_before_it_is_put_in_order(client: httpx.AsyncClient) -> None:
     answer = await client.post("/v1/graphs", json=chain(100_000))
     assert answer.status_code == 400, answer.text
     assert f"at most {MEMBERS_PER_REQUEST_MAX:,} members" in answer.text
 
 
+@pytest.mark.slow
 async def test_a_dense_graph_is_refused_by_its_edges(client: httpx.AsyncClient) -> None:
     answer = await client.post("/v1/graphs", json=dense(500))
     assert answer.status_code == 400, answer.text

@@ -62,6 +62,7 @@ async def test_no_route_breaks_on_it(client: httpx.AsyncClient, path: str, name:
     assert answer.status_code in (400, 413, 422)
 
 
+@pytest.mark.slow
 async def test_a_body_that_says_it_is_squeezed_is_not_unpacked(client: httpx.AsyncClient) -> None:
     bomb = gzip.compress(b" " * 50_000_000)
     assert len(bomb) < 64 * 1024

@@ -170,6 +170,7 @@ class TestWorkerTokens:
         assert answer.json()["code"] == "unauthorized"
 
 
+@pytest.mark.slow
 async def test_the_document_describes_every_operation_and_route(client: httpx.AsyncClient) -> None:
     document = (await client.get("/openapi.json")).json()
     assert document == msgspec.json.decode(msgspec.json.encode(openapi_document()))

@@ -169,6 +169,7 @@ async def test_a_key_finds_its_newest_run_after_its_window(ff, sim, api):
     assert (await api.get("/v1/runs/by-key/k", headers={"FlowFabric-Namespace": "other"})).status_code == 404
 
 
+@pytest.mark.slow
 async def test_no_key_is_taken_for_part_of_a_route(ff, sim, api):
     for key in ("steps", "logs", "follow", "signals", "batch", "a/signals/b", "/a//", "50% ?#é", "{id}"):
         run, _ = await started(ff, sim, idempotency_key=key)

@@ -23,6 +23,8 @@ from flowfabric.server.schema_components import Components
 from flowfabric.testing import simulate
 from tests.server.roles import client_of
 
+pytestmark = pytest.mark.library
+
 APP = FlowFabric("memory://")
 OtherItem = make_dataclass("Item", [("code", int)])
 

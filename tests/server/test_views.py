@@ -37,6 +37,7 @@ NOBODY = "%7Bfp:86%7D:3f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"
 NO_FLOW = "3f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c23"
 
 
+@pytest.mark.slow
 def test_every_row_is_in_the_document_once_under_a_name_of_its_own() -> None:
     document = openapi_document()
     names = [one["operationId"] for path in document["paths"].values() for one in path.values()]

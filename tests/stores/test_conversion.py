@@ -208,6 +208,7 @@ async def test_records_and_rows_are_converted_and_all_timers_fire(make, layout, 
         assert all([one.completed_at async for _, one in all_records(bed.store) if type(one) is Execution])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "valkey", "cluster"])
 async def test_a_store_of_format_2_is_raised_and_goes_on(kind, model, records, tmp_path):
     async with Bed(await format_2(kind, tmp_path, records), clock=ManualClock(model.clock.now_ms)) as bed:

@@ -104,6 +104,7 @@ async def test_a_late_notice_does_not_hide_a_later_loss():
     assert await has_lost(notices, 2)
 
 
+@pytest.mark.slow
 async def test_sqlite_reports_any_change_once_unread_notices_are_overwritten(tmp_path):
     reader, writer = [SqliteStore(str(tmp_path / "work.db"), synchronous="NORMAL") for _ in range(2)]
     await reader.open()

@@ -75,6 +75,7 @@ async def test_a_commit_stands_if_the_server_refuses_its_take(bed):
     assert (await bed.store.last_event(), taking.taken) == (before + 1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bed", ["sqlite", "postgres", "valkey"], indirect=True)
 async def test_busy_claims_get_all_work_in_order_without_reads_of_their_own(bed, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.claims.planner.READ_AHEAD_S", 3_600)

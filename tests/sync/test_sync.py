@@ -110,6 +110,7 @@ class TestRuns:
         assert [member.execution_kind for member in run.members()] == ["greet", "greet"]
         assert ff.flow_run(run.flow_id).state() == "completed"
 
+    @pytest.mark.slow
     def test_any_number_of_threads_may_use_one_app(self, ff: FlowFabric) -> None:
         def work(number: int) -> str:
             return str(ff.submit("greet", str(number)).result(PATIENCE_S))
@@ -174,6 +175,7 @@ class TestTheLoop:
             app.start()
         assert set(threading.enumerate()) <= before
 
+    @pytest.mark.slow
     def test_the_thread_of_the_loop_does_not_wait_for_itself(self) -> None:
         app = FlowFabric(store=MemoryStore())
         refusals: list[str] = []

@@ -6,6 +6,8 @@ import pytest
 
 from flowfabric import Fatal, FlowFabric, Retry, RunCancelled, Task
 
+pytestmark = pytest.mark.slow
+
 
 def failing_once():
     failures = [ConnectionError()]

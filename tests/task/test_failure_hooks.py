@@ -187,6 +187,7 @@ async def test_a_hook_that_fails_starts_no_hook(ff, sim):
     assert f"handles the failure of 'export' ({run.execution_id})" in (await explain(ff, hook_run)).sentence
 
 
+@pytest.mark.slow
 async def test_the_original_is_kept_until_its_hook_has_ended(ff, sim):
     @ff.handler
     async def hook(task: Task, failure: Failure) -> None:
@@ -256,6 +257,7 @@ async def test_a_hook_is_given_over_http_and_linked_on_the_page(ff, sim):
     assert (len(seen), "Failure hook" in page.text) == (1, True)
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("is_coded", [False, True], ids=["plain", "coded"])
 async def test_a_failure_names_its_generation_its_end_and_the_run_that_superseded_it(simulating, is_coded):

@@ -10,6 +10,8 @@ from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.core.records import Execution, key_for
 from tests.simulations import START, everywhere
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = [200, 7, 105, 64, 130, 1, 255, 33]
 
 

@@ -69,6 +69,7 @@ def test_the_sync_api_has_locks_and_state():
         assert ff.state("counter", int) == 2
 
 
+@pytest.mark.slow
 async def test_the_state_is_written_once_whichever_step_a_crash_hits(ff):
     depositor = ff.handler(lock=by_account)(deposit)
 
@@ -417,6 +418,7 @@ async def test_a_child_that_is_submitted_by_name_fails_if_it_needs_its_parents_l
             await (await ff.submit(parent)).result()
 
 
+@pytest.mark.slow
 async def test_a_lock_and_a_quota_apply_together(ff, simulating):
     depositor = ff.handler(lock=by_account, quota="bank")(deposit)
     async with simulating(ff) as sim:
@@ -483,6 +485,7 @@ async def test_an_invalid_lock_is_refused_where_it_is_written(ff, sim, lock):
         await ff.state(lock)
 
 
+@pytest.mark.slow
 async def test_the_routes_and_the_page_show_a_lock(ff, simulating):
     holder = ff.handler(hold)
     ff.handler(append)
@@ -596,6 +599,7 @@ async def test_a_replayed_parent_does_not_repeat_the_steps_of_a_child_whose_stat
     assert charges == [100]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["step", "two attempts"])
 async def test_the_next_run_waits_for_every_thread_that_a_timeout_has_left(limit):
     ff, events, release = FlowFabric("memory://"), [], threading.Event()

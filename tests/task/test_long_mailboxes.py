@@ -12,6 +12,8 @@ from flowfabric.stores import scan
 from tests.caches import EVERY_RUN
 from tests.simulations import on
 
+pytestmark = pytest.mark.slow
+
 SENT = 2 * PAGE_SIGNALS + 5
 FIRST_PART = PAGE_SIGNALS + 3
 

@@ -18,6 +18,8 @@ from flowfabric.errors import ExecutionNotFound
 from tests.app.clients import stranger
 from tests.simulations import everywhere, exact_instants
 
+pytestmark = pytest.mark.slow
+
 DAY = 86_400
 both = pytest.mark.parametrize("overlap", [Batch(9, within=5), Debounce(5)], ids=["batch", "debounce"])
 

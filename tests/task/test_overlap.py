@@ -220,6 +220,7 @@ async def test_merged_submitters_share_the_first_ones_tags_and_the_outcome(ff, s
     assert not (await ff.submit(refuse, ["d"])).duplicate
 
 
+@pytest.mark.slow
 @everywhere
 async def test_items_that_race_with_the_claim_are_handled_exactly_once(ff, simulating):
     handled = []
@@ -367,6 +368,7 @@ def test_the_sync_api_joins_batches():
         assert [run.result() for run in runs] == [111] * 3
 
 
+@pytest.mark.slow
 async def test_items_of_a_transaction_join_the_batch_only_if_it_commits(tmp_path):
     async with FlowFabric(f"sqlite:///{tmp_path}/app.db") as ff:
         batcher = ff.handler(lock="embed", overlap=Batch(3, within=600))(embed)
@@ -462,6 +464,7 @@ async def test_a_submissions_lock_function_that_returns_none_leaves_the_handlers
     assert await results(runs) == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", ["skip", Debounce(5), Batch(9, within=5)], ids=str)
 async def test_a_detached_child_is_retained_until_all_its_submitters_have_ended(ff, sim, overlap):
     @ff.handler(lock="a", overlap=overlap)

@@ -17,6 +17,8 @@ from flowfabric.client.sync import runs as sync_runs
 from flowfabric.client.sync import schedules as sync_schedules
 from flowfabric.task import options
 
+pytestmark = pytest.mark.slow
+
 TWINS = {
     "Task": (Task, SyncTask),
     "FlowFabric": (flowfabric.FlowFabric, sync.FlowFabric),

@@ -12,6 +12,8 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 
 

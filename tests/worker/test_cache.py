@@ -49,6 +49,7 @@ async def test_a_late_turn_reads_as_many_entries_as_an_early_one(simulating):
     assert await entries_read_by_turn(simulating, "re-run") == [1, 3, 3, 3, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["resident", "sync"])
 async def test_a_late_turn_of_a_resident_or_sync_handler_reads_as_many_entries_as_an_early_one(
     simulating, style
@@ -115,6 +116,7 @@ async def scene(style):
             yield scene
 
 
+@pytest.mark.slow
 @STYLES
 async def test_a_worker_sees_the_turns_that_another_has_taken(scene):
     for word, worker in zip("abcde", (0, 0, 1, 0, 1), strict=True):

@@ -14,6 +14,8 @@ from flowfabric.testing import simulate
 from tests.simulations import everywhere
 from tests.worker import carrying
 
+pytestmark = pytest.mark.slow
+
 tenant = ContextVar("tenant")
 request = ContextVar("request")
 CARRY = {"app.tenant": tenant, "app.request": Carried(request, compared=False)}
@@ -99,7 +101,6 @@ async def test_a_compensation_and_a_fork_see_the_value(ff, sim):
 
 
 @pytest.mark.subprocess
-@pytest.mark.slow
 @pytest.mark.parametrize("handler", [carrying.in_process, carrying.step_in_process])
 async def test_a_process_gets_the_values_of_each_call_and_keeps_none(handler):
     async with carrying.ff as ff, ff.worker(processes=1):

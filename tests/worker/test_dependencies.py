@@ -151,6 +151,7 @@ async def test_a_plain_handler_shares_thread_and_context_with_its_plain_provider
     assert await (await ff.submit(work)).result() == ["north"]
 
 
+@pytest.mark.slow
 async def test_a_plain_provider_is_not_closed_under_a_thread_that_runs_on(ff, sim):
     log, go_on = [], threading.Event()
 

@@ -53,6 +53,7 @@ async def test_a_handler_may_run_longer_than_its_lease(app: FlowFabric) -> None:
     assert (await record_of(app, run)).lease_epoch == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plain", [False, True], ids=["async", "sync"])
 async def test_a_revoked_lease_stops_the_handler_which_reports_nothing(app: FlowFabric, plain: bool) -> None:
     left: list[BaseException] = []
@@ -89,6 +90,7 @@ async def test_a_revoked_lease_stops_the_handler_which_reports_nothing(app: Flow
     assert record.lease.state == "revoked"
 
 
+@pytest.mark.slow
 async def test_a_cancelled_execution_stops_its_handler(app: FlowFabric) -> None:
     stopped = asyncio.Event()
 
@@ -109,6 +111,7 @@ async def test_a_cancelled_execution_stops_its_handler(app: FlowFabric) -> None:
             await run.result(timeout=60)
 
 
+@pytest.mark.slow
 async def test_a_full_store_fails_no_work_and_stops_no_handler(caplog: pytest.LogCaptureFixture) -> None:
     """Also when it is full for longer than a lease. Nothing new is begun that could not be recorded."""
     store = Journalless(MemoryStore())
@@ -230,6 +233,7 @@ async def test_a_store_that_fails_for_a_moment_is_not_the_handlers_failure() -> 
         assert (await record_of(app, run)).retry_count == 0
 
 
+@pytest.mark.slow
 async def test_frames_written_side_by_side_are_written_once_although_their_replies_are_lost() -> None:
     store = FaultyStore(MemoryStore())
     async with FlowFabric(store=store) as app:
@@ -247,6 +251,7 @@ async def test_frames_written_side_by_side_are_written_once_although_their_repli
     assert [frame.payload for frame in page.frames] == [b"", *(b"%d" % number for number in range(40))]
 
 
+@pytest.mark.slow
 async def test_a_worker_survives_faults_while_it_claims(caplog: pytest.LogCaptureFixture) -> None:
     store = Broken(MemoryStore())
     async with FlowFabric(store=store) as app:
@@ -278,6 +283,7 @@ class Broken(StoreAround):
         return await super().index_scopes(*args, **options)
 
 
+@pytest.mark.slow
 async def test_five_hundred_leases_are_renewed_in_a_few_commits() -> None:
     store = RecordingStore(MemoryStore())
     async with FlowFabric(store=store) as app:
@@ -328,6 +334,7 @@ async def test_the_heartbeat_survives_an_engine_that_breaks(
 # Time limits
 
 
+@pytest.mark.slow
 async def test_an_attempt_that_takes_too_long_is_stopped_and_uses_a_retry(app: FlowFabric) -> None:
     stopped: list[int] = []
 
@@ -346,6 +353,7 @@ async def test_an_attempt_that_takes_too_long_is_stopped_and_uses_a_retry(app: F
     assert stopped == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
 async def test_without_a_retry_left_it_expires(app: FlowFabric, limit: str) -> None:
     stopped = asyncio.Event()
@@ -390,6 +398,7 @@ async def test_time_spent_waiting_does_not_count_against_the_attempt(ff, sim) ->
     assert await (await ff.submit(waiting)).result() == "in time"
 
 
+@pytest.mark.slow
 async def test_a_lease_that_was_not_renewed_is_not_kept_by_its_old_holder(app: FlowFabric) -> None:
     """What a worker sends after its lease was taken over is refused."""
     going_on = asyncio.Event()
@@ -469,6 +478,7 @@ async def test_a_renewal_that_met_a_full_store_pauses_no_claims_once_its_lease_h
     assert not outage.is_full
 
 
+@pytest.mark.slow
 async def test_after_an_outage_a_worker_renews_its_leases_before_it_claims():
     store, begun, may_end = Broken(MemoryStore()), [], asyncio.Event()
     async with FlowFabric(store=store) as app:
@@ -497,6 +507,7 @@ async def test_after_an_outage_a_worker_renews_its_leases_before_it_claims():
     assert begun == [0]
 
 
+@pytest.mark.slow
 async def test_a_handler_that_ignores_its_timeout_expires_long_before_its_next_renewal(app):
     may_end = asyncio.Event()
 
@@ -513,6 +524,7 @@ async def test_a_handler_that_ignores_its_timeout_expires_long_before_its_next_r
         may_end.set()
 
 
+@pytest.mark.slow
 async def test_a_timeout_that_the_store_finds_not_due_yet_is_reported_again(app):
     attempts, restart_clock = [], await stop_clock(app)
 

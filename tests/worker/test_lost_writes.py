@@ -135,6 +135,7 @@ async def test_no_outcome_is_stored_after_a_lost_write(scene, write, ending):
         assert await scene.result_after_loss(run) == 2
 
 
+@pytest.mark.slow
 async def test_a_renewal_stops_a_step_that_follows_a_lost_write(scene):
     @scene.workers.handler
     async def work(task: Task) -> None:
@@ -201,6 +202,7 @@ async def test_a_resident_handler_forgets_a_lost_step(scene):
         assert await scene.result_after_loss(run) == 1
 
 
+@pytest.mark.slow
 async def test_a_failover_that_loses_nothing_interrupts_no_step(scene):
     @scene.workers.handler
     async def work(task: Task) -> None:

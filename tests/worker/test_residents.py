@@ -280,6 +280,7 @@ async def test_an_idle_resident_is_evicted(simulating):
         assert (await run.result(), len(starts)) == ([], 2)
 
 
+@pytest.mark.slow
 async def test_residents_and_journals_stay_within_the_bytes_of_the_cache(simulating):
     ff, starts = FlowFabric(), []
     chat, word = chat_on(ff, starts), "w" * 50_000

@@ -78,6 +78,7 @@ async def test_any_exception_of_a_handler_fails_its_attempt_and_not_the_worker(
         assert len(view.failure_reason) <= 4_096
 
 
+@pytest.mark.slow
 async def test_endless_recursion_is_a_failure(ff, sim) -> None:
     @ff.handler
     async def recursing() -> int:
@@ -392,6 +393,7 @@ async def test_only_a_failure_without_a_retry_is_logged_as_an_error(
     assert [record.levelno for record in told] == [logging.INFO, logging.ERROR]
 
 
+@pytest.mark.slow
 async def test_a_handler_hears_nothing_of_a_store_that_was_replaced(tmp_path: Path) -> None:
     async with FlowFabric(f"sqlite:///{tmp_path}/work.db") as app:
         seen: list[BaseException] = []

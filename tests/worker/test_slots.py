@@ -14,6 +14,7 @@ from flowfabric.worker.slots import LENT_MAX, Slots
 from tests.worker.stage import in_started_thread, working
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [1, 2])
 async def test_parents_wait_for_children_that_wait_for_children(app: FlowFabric, concurrency: int) -> None:
     at_work: Counter[str] = Counter()
@@ -40,6 +41,7 @@ async def test_parents_wait_for_children_that_wait_for_children(app: FlowFabric,
     assert at_work["most"] <= concurrency
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_a_handler_that_is_at_work_elsewhere_keeps_its_place(app: FlowFabric, is_child: bool) -> None:
     seen: list[str] = []
@@ -73,6 +75,7 @@ async def test_a_handler_that_is_at_work_elsewhere_keeps_its_place(app: FlowFabr
     assert seen == ["computed", "child"]
 
 
+@pytest.mark.slow
 async def test_flows_streams_and_plain_handlers_leave_room_too(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"
     async with FlowFabric(url) as app:
@@ -148,6 +151,7 @@ async def test_too_many_waiting_handlers_raise_with_advice() -> None:
         slots.take().lend()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["plain handler", "to_thread", "timeout"])
 async def test_a_thread_keeps_its_slot_after_its_handler_has_ended(how) -> None:
     begun, may_end, seen = threading.Event(), threading.Event(), []

@@ -128,6 +128,7 @@ async def test_a_step_takes_one_commit_and_no_read(ff):
     assert await finish(ff, steps) == ["commit journal lease_writes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_resident", [True, False])
 async def test_a_step_and_a_sleep_take_three_commits(ff, is_resident):
     async def rounds(task):

@@ -229,6 +229,7 @@ async def test_a_new_submission_wakes_an_idle_worker(app: FlowFabric) -> None:
             assert (await ended(await app.submit(quick))).public_state is PublicState.COMPLETED
 
 
+@pytest.mark.slow
 async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> None:
     begun: list[int] = []
 
@@ -247,6 +248,7 @@ async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> Non
     assert await waiting.state() is PublicState.WAITING
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["drained", "at once", "cancelled"])
 async def test_unfinished_work_is_released_and_continues_on_another_worker(app: FlowFabric, how: str) -> None:
     runs: list[tuple[int, bool]] = []
@@ -277,6 +279,7 @@ async def test_unfinished_work_is_released_and_continues_on_another_worker(app: 
     assert runs == [(0, False), (0, False), (0, True)]
 
 
+@pytest.mark.slow
 async def test_work_claimed_while_the_worker_stopped_is_released_unstarted(app: FlowFabric) -> None:
     started: list[int] = []
 
@@ -317,6 +320,7 @@ async def test_a_handler_that_will_not_end_does_not_hold_up_the_worker(
     await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 async def test_a_worker_ends_loudly_when_its_engine_is_stopped(app: FlowFabric) -> None:
     worker = app.worker()
     running = asyncio.create_task(worker.run())
@@ -346,6 +350,7 @@ async def test_an_option_that_breaks_a_rule_is_refused_at_once(app: FlowFabric, 
         app.worker(**options)
 
 
+@pytest.mark.slow
 async def test_the_lanes_of_a_worker_are_those_of_its_handlers(app: FlowFabric) -> None:
     @app.handler(lane="b")
     async def one() -> None: ...

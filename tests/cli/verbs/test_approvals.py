@@ -5,6 +5,8 @@ import pytest
 from flowfabric import Task, sync
 from flowfabric.testing import simulate
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run(shell):

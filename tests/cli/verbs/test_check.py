@@ -41,6 +41,7 @@ def waiting(shell, monkeypatch):
     return asyncio.run(begin(apps["same"]))
 
 
+@pytest.mark.slow
 def test_an_execution_that_would_be_held_back_is_listed_and_fails_the_check(shell, waiting):
     assert shell.run("check", "releases:same") == (0, "")
     assert shell.run("check", "releases:renamed")[0] == 1

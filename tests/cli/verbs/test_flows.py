@@ -96,6 +96,7 @@ def test_members_come_in_pages(shell: Shell) -> None:
     assert "--cursor 2" in shell.err or shell.out("flow", "members", flow_id, "--limit", "3")
 
 
+@pytest.mark.slow
 def test_flows_are_listed_in_pages(shell: Shell) -> None:
     ids = {submit(shell)["flow_id"] for _ in range(3)}
     first = shell.json("flow", "list", "--limit", "2")
@@ -105,6 +106,7 @@ def test_flows_are_listed_in_pages(shell: Shell) -> None:
     assert "nightly" in shell.out("flow", "list")
 
 
+@pytest.mark.slow
 def test_cancelling_reaches_the_members(shell: Shell) -> None:
     made = submit(shell)
     assert "with its 5 members" in shell.out("flow", "cancel", made["flow_id"], "--reason", "enough")
@@ -112,6 +114,7 @@ def test_cancelling_reaches_the_members(shell: Shell) -> None:
     assert "enough" in shell.out("flow", "show", made["flow_id"])
 
 
+@pytest.mark.slow
 def test_cancelling_says_which_members_it_reached(shell: Shell) -> None:
     made = submit(shell)
     assert "none of its members" in shell.out(

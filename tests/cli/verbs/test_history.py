@@ -9,6 +9,8 @@ from flowfabric import Debounce, SyncTask
 from flowfabric.sync import FlowFabric
 from flowfabric.testing import simulate
 
+pytestmark = pytest.mark.slow
+
 
 class Terminal(io.StringIO):
     def isatty(self):
@@ -77,7 +79,6 @@ def test_steps_and_logs_stay_text(shell, ff):
     assert set(page["logs"][0]) == {"at", "level", "logger", "message", "step", "attempt"}
 
 
-@pytest.mark.slow
 def test_show_is_short_unless_all_is_asked_for(shell, ff):
     own = ended(ff, "large")
     shown = shell.out("show", own)

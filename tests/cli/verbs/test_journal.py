@@ -32,6 +32,7 @@ def rolling_back(shell):
         yield run.execution_id
 
 
+@pytest.mark.slow
 def test_show_has_branches_indented_failed_tries_and_how_far_a_rollback_is(shell, rolling_back):
     shown = shell.out("show", rolling_back)
     before_branch, before_step = re.search(r"(.*)map\[0\]/1\n(.*)abs", shown).groups()
@@ -42,6 +43,7 @@ def test_show_has_branches_indented_failed_tries_and_how_far_a_rollback_is(shell
     assert [entry["failed_try"]["number"] for entry in entries if entry.get("failed_try")] == [1]
 
 
+@pytest.mark.slow
 def test_only_a_cancellation_without_rollback_ends_it_at_once(shell, rolling_back):
     assert "is rolling back" in shell.out("cancel", rolling_back)
     assert shell.out("cancel", rolling_back, "--no-rollback").startswith("cancelled")

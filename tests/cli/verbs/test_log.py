@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 
 def act(shell):
     """Pause one run, cancel three in bulk, and pause a lane. Return the id of the first run."""
@@ -16,6 +18,7 @@ def names(text):
     return [line.split("  ")[1].removeprefix("operator ") for line in text.splitlines()]
 
 
+@pytest.mark.slow
 def test_the_text_is_newest_first_with_one_line_for_a_bulk_action(shell):
     first = act(shell)
     text = shell.out("log")
@@ -24,6 +27,7 @@ def test_the_text_is_newest_first_with_one_line_for_a_bulk_action(shell):
     assert names(shell.out("log", "--execution", first)) == ["cancelled", "paused"]
 
 
+@pytest.mark.slow
 def test_the_json_has_every_event_oldest_first_and_its_cursors_continue(shell):
     act(shell)
     events = [json.loads(line)["History"] for line in shell.out("log", "--json").splitlines()]

@@ -9,6 +9,7 @@ def test_next_needs_no_store(shell):
     assert not (shell.folder / "work.db").exists()
 
 
+@pytest.mark.slow
 def test_a_schedule_is_created_operated_and_deleted(shell):
     shell.out("schedule", "create", "s", "greet", '"ana"', "--cron", "0 8 * * *", "--tz", "Asia/Tokyo")
     assert shell.json("schedule", "list")["next_at"].endswith("T08:00:00+09:00")

@@ -18,6 +18,8 @@ from flowfabric.testing.dump import dump
 from tests.simulations import everywhere
 from tests.worker.reruns import entries_of, why
 
+pytestmark = pytest.mark.slow
+
 refunds = []
 
 

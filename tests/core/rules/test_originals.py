@@ -7,6 +7,8 @@ from flowfabric.contracts import DeleteFlowArgs, ExplainExecutionArgs
 from flowfabric.testing.dump import dump
 from tests.simulations import everywhere, on
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def refunds():

@@ -15,6 +15,8 @@ from flowfabric.testing.conformance.budgets import claim_work
 from flowfabric.testing.conformance.quotas import limited, new_quota
 from flowfabric.testing.harness import INSTANCE, LANE, TTL_MS, WORKER
 
+pytestmark = pytest.mark.slow
+
 TICK_MS = 600_000
 BUSY_TICKS = 170
 NAMESPACES = ["a", "b", "c"]
@@ -76,7 +78,6 @@ async def test_work_that_a_quota_policy_unblocks_is_not_overtaken_by_later_work(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_with_capable_workers_and_headroom_all_work_is_claimed_within_a_bound(everywhere, seed):
     bed, chance = everywhere, random.Random(seed)

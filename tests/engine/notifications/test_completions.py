@@ -37,6 +37,7 @@ async def test_of_many_those_are_woken_whose_execution_has_ended(beds, waiting):
     assert not any(one.event.is_set() for one in others)
 
 
+@pytest.mark.slow
 async def test_more_than_one_load_has_are_looked_at_all_the_same(beds, waiting):
     bed, other = beds
     ids = [await bed.create() for _ in range(LOADED_AT_ONCE + 1)]

@@ -81,6 +81,7 @@ async def test_a_corrupt_graph_is_never_passed_over(bed, damage):
     assert isinstance(await bed.refused(listing), errors.StoreCorrupt)
 
 
+@pytest.mark.slow
 async def test_more_edges_than_one_commit_sees_to_are_resolved_in_pieces(bed):
     names = "".join(chr(0x4E00 + number) for number in range(PER_DELIVERY + 5))
     flow = await graph(bed, f"a{names}")
@@ -184,6 +185,7 @@ async def test_members_of_a_flow_are_claimed_while_others_end(bed):
     assert described.outcomes == {"success": 3}
 
 
+@pytest.mark.slow
 async def test_two_engines_that_end_members_at_once_decide_each_join_once(tmp_path):
     path, names = str(tmp_path / "work.db"), "abcdefgh"
     async with Bed(SqliteStore(path)) as first, Bed(SqliteStore(path), clock=ManualClock()) as second:

@@ -82,6 +82,7 @@ async def test_the_failed_hook_of_a_child_is_erased_by_the_roots_tags(ff, sim):
     assert await kinds(ff) == []
 
 
+@pytest.mark.slow
 async def test_an_original_stays_as_long_as_the_tree_of_its_fork(ff, sim):
     @ff.handler
     async def rounds(task: Task, address: str) -> None:

@@ -461,6 +461,7 @@ async def test_a_clock_that_is_set_back_by_far_does_not_close_the_window():
 # Costs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["quota", "budget"])
 async def test_work_without_headroom_is_held_back_in_few_commits(kind):
     """A worker that has claimed something does not wait until all the others are found out."""

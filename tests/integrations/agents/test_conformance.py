@@ -10,6 +10,8 @@ from flowfabric import Task
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 
+pytestmark = pytest.mark.library
+
 
 class Engine:
     """Runs an agent in a handler that then waits. A signal makes the handler run again."""

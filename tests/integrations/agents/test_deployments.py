@@ -14,6 +14,8 @@ from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from flowfabric.testing import simulate
 from tests.integrations.agents.scripted import scripted
 
+pytestmark = pytest.mark.library
+
 
 def shop(paid, version, *, asks=False, bound=1_000, name="refund", output=str):
     ff = FlowFabric()

@@ -14,6 +14,8 @@ from flowfabric import SyncTask, Task
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from tests.integrations.agents.scripted import scripted
 
+pytestmark = pytest.mark.library
+
 
 class Ticket(BaseModel):
     title: str

@@ -48,6 +48,7 @@ async def test_a_crash_repeats_only_the_calls_that_it_interrupts(ff, calls):
         calls.clear()
 
 
+@pytest.mark.slow
 async def test_tools_run_together_and_keep_their_results_whichever_begins_first(ff, sim, calls):
     hooks, running, first = Hooks(), asyncio.Barrier(2), ["a", "b"]
     began = {item: threading.Event() for item in first}
@@ -79,6 +80,7 @@ async def test_tools_run_together_and_keep_their_results_whichever_begins_first(
     assert outputs == ["a b", "a b"]
 
 
+@pytest.mark.slow
 async def test_a_failing_tool_lets_the_others_finish_so_that_a_retry_does_not_repeat_them(ff, sim, calls):
     agent, has_failed = scripted(calls, ["mail a", "flaky b"]), asyncio.Event()
 
@@ -104,6 +106,7 @@ async def test_a_failing_tool_lets_the_others_finish_so_that_a_retry_does_not_re
     assert calls == ["agent 0", "mail", "agent 1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["task.gather", "asyncio.gather", "wait_for"])
 async def test_agents_in_branches_wait_without_a_worker_and_keep_their_own_steps(ff, sim, calls, how):
     agent = scripted(calls, ["price a", "pay b"], streams=how == "task.gather")
@@ -123,6 +126,7 @@ async def test_agents_in_branches_wait_without_a_worker_and_keep_their_own_steps
     assert set(Counter(calls).values()) == {2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["race", "timeout"])
 async def test_an_agent_that_is_given_up_withdraws_its_question_and_stays_given_up(ff, sim, calls, how):
     agent = scripted(calls, ["price a", "pay b"])
@@ -146,6 +150,7 @@ async def test_an_agent_that_is_given_up_withdraws_its_question_and_stays_given_
     assert calls == ["agent 0", "price a"]
 
 
+@pytest.mark.slow
 async def test_an_agent_at_any_depth_of_delegation_may_wait_for_an_approval(ff, sim, calls):
     agent = scripted(calls, ["price a", "price b"], ["pay c"], name="innermost")
     for depth in range(4):  # the names of the deepest steps are digests
@@ -204,6 +209,7 @@ async def test_steps_have_the_names_of_stored_journals(
     assert await places(sim, run) == expected
 
 
+@pytest.mark.slow
 async def test_hooks_and_tools_outside_steps_may_call_the_task(ff, sim, calls):
     agent = scripted(calls, ["ask a", "ask b"])
 
@@ -228,6 +234,7 @@ async def test_hooks_and_tools_outside_steps_may_call_the_task(ff, sim, calls):
     assert {"instructions #1", "tool ask/1 > b #0"} <= await places(sim, run)
 
 
+@pytest.mark.slow
 async def test_an_agent_in_the_event_loop_of_a_plain_tool_is_a_part_of_that_step(ff, sim, calls):
     agent, aide = scripted(calls, ["delegate it"]), scripted(calls, ["price a"], name="aide", streams=True)
 

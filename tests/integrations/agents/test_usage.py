@@ -15,6 +15,8 @@ from flowfabric import Task
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from tests.integrations.agents.scripted import scripted
 
+pytestmark = pytest.mark.library
+
 
 class Answer(BaseModel):
     text: str

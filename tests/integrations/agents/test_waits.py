@@ -22,6 +22,8 @@ from flowfabric.integrations.pydantic_ai import (
 from tests.integrations.agents.scripted import scripted
 from tests.simulations import START, on
 
+pytestmark = pytest.mark.library
+
 
 async def submit(ff, agent, **options):
     @ff.handler(version=1)

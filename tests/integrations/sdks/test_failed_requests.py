@@ -14,6 +14,8 @@ from flowfabric import SyncTask, Task
 from flowfabric.errors import RunFailed
 from tests.integrations.sdks.mocks import Site, chunk, completion, fetch, stream_of
 
+pytestmark = pytest.mark.library
+
 both = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
 CHAT = "/v1/chat/completions"
 OVERLOADED = {"error": {"code": 502, "message": "overloaded"}}

@@ -23,6 +23,8 @@ from flowfabric.integrations.http_steps.identities import identity_of
 from flowfabric.integrations.http_steps.recordings import recording_of, restored
 from tests.integrations.sdks.mocks import KEY, Site, fetch
 
+pytestmark = pytest.mark.library
+
 both = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
 
 

@@ -24,6 +24,8 @@ from flowfabric.testing.conformance.lanes import OpenStore
 from tests.project.tree import ROOT
 from tests.server.shop import address_of
 
+pytestmark = pytest.mark.slow
+
 BOTH = "tag=customer%3Dacme&tag=region%3Deu"
 
 

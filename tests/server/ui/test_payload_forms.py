@@ -28,6 +28,8 @@ from tests.server.shop import MARKUP, address_of
 from tests.server.ui.html_forms import HtmlForm, open_form
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.slow
+
 ROLES = {"operator": Role.OPERATOR, "submit": Role.SUBMIT, "read": Role.READ, "signal": Role.SIGNAL}
 KEY = "123e4567-e89b-42d3-a456-426614174000"
 

@@ -131,6 +131,7 @@ def failing(times):
 # Waits
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_wait_names_what_it_waits_for_and_keeps_its_length_once_it_is_over(start, visit, sim):
     async def order(task: Task):
@@ -209,6 +210,7 @@ async def test_a_wait_without_a_call_has_the_explanation_as_its_row(ff, visit):
 # Steps
 
 
+@pytest.mark.slow
 async def test_the_tries_of_a_step_share_a_row_across_attempts(start, visit, sim):
     charge = failing(4)
 
@@ -359,6 +361,7 @@ async def test_a_child_is_one_row_that_unfolds_into_its_timeline(start, visit, s
     assert "Input 1 Result 1" in (await visit(page["Child"].select)).selection
 
 
+@pytest.mark.slow
 async def test_many_children_are_one_row_with_pages(ff, start, visit, sim, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.timeline.rows.MEMBERS_SHOWN", 10)
     monkeypatch.setattr("flowfabric.server.ui.timeline.page.MEMBERS_SHOWN", 10)
@@ -456,6 +459,7 @@ TOKENS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [ServerOptions(tokens=TOKENS)], ids=["tokens"])
 async def test_a_reader_sees_no_token_and_no_credential_in_any_row(start, visit, client):
     client.headers["Sec-Fetch-Site"] = "same-origin"

@@ -43,6 +43,7 @@ def test_a_wait_is_not_cut_while_another_branch_works():
     assert Axis(0, 0, DAY + 5, spans).breaks == []
 
 
+@pytest.mark.slow
 def test_no_span_is_wider_than_a_longer_one_and_labels_keep_their_distance():
     chance = random.Random(1)
     for _ in range(300):

@@ -14,6 +14,8 @@ from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver
 from flowfabric.stores.sqlite.schema import LEAP
 from tests.stores.builders import commit, counter, creation, event, payload, record_of, version_of
 
+pytestmark = pytest.mark.slow
+
 
 def silent(left: int, pages: int) -> None:
     """Whoever does not want to know how far the copy is."""

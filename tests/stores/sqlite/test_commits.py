@@ -367,6 +367,7 @@ class SqlRecorder:
         self.inner.close()
 
 
+@pytest.mark.slow
 async def test_a_file_that_is_filled_and_trimmed_again_and_again_does_not_grow(
     open_store: Any, path: str
 ) -> None:

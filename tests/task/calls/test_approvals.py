@@ -237,6 +237,7 @@ async def test_a_replay_has_the_answers_only_with_the_journal(ask, ff, sim, keep
     assert [approval.missing for approval in await inbox(ff)] == [missing]
 
 
+@pytest.mark.slow
 async def test_a_crash_repeats_at_most_the_notification_that_it_interrupts(monkeypatch):
     # On a slow machine, the answers would otherwise arrive while people are still being notified.
     monkeypatch.setattr("flowfabric.testing.simulation.runner.CHORES_S", 3_600)

@@ -10,6 +10,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.task.journal.waits import Waits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_busy", [False, True])
 async def test_a_wait_that_times_out_before_the_store_is_asked_takes_no_signal(monkeypatch, is_busy):
     ff, ask, has_timed_out = FlowFabric(store=MemoryStore()), Waits._ask, asyncio.Event()

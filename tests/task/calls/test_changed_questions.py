@@ -13,6 +13,8 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.worker.dry_run import dry_run
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.slow
+
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 

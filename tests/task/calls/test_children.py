@@ -87,6 +87,7 @@ async def test_a_parent_waits_without_a_worker_and_its_explanation_names_the_chi
     assert await run.result() == 9
 
 
+@pytest.mark.slow
 async def test_a_map_is_one_entry_and_one_wake_up(sim):
     numbers = range(rules.RESULTS_PER_PAGE + 1)
 
@@ -142,6 +143,7 @@ async def test_errors_stand_in_their_places_if_they_are_asked_for(sim):
     assert await (await start(body)).result() == ["int", "RunFailed"]
 
 
+@pytest.mark.slow
 async def test_a_replay_with_the_journal_runs_only_the_children_that_have_not_succeeded(sim):
     async def body(task):
         await task.submit(slowly, 9)

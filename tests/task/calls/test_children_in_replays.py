@@ -9,6 +9,8 @@ from flowfabric import Fatal, RunCancelled, RunFailed, Task, errors
 from flowfabric.audit import audit
 from flowfabric.core.rules import children, forks
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 
 

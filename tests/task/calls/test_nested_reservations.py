@@ -6,6 +6,8 @@ from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.slow
+
 ff = FlowFabric("memory://")
 billed = []
 bodies = []

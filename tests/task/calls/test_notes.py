@@ -17,6 +17,7 @@ async def named(name, updates):
     return [update.content async for update in updates if update.name == name]
 
 
+@pytest.mark.slow
 async def test_a_note_outside_of_steps_is_written_once_despite_a_crash_at_any_point():
     ff = FlowFabric()
 

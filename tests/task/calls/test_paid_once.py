@@ -13,6 +13,8 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import crash_at_each_step
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.slow
+
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 

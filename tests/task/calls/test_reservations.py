@@ -426,6 +426,7 @@ async def test_a_soft_limit_publishes_one_event_however_it_is_crossed(sim, cross
     assert [event.name for event in tail.events] == ["soft_breach"]
 
 
+@pytest.mark.slow
 async def test_many_blocks_inside_steps_are_settled_after_their_waits(sim):
     async def item(task, number):
         async with task.reserve(tokens=10) as spent:

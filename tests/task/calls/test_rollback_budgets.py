@@ -7,6 +7,8 @@ import pytest
 from flowfabric import Fatal, Task
 from flowfabric.contracts.spending import ReadCostArgs
 
+pytestmark = pytest.mark.slow
+
 ACCOUNTS = ["deny", "pause", "cancel", "limits"]
 
 

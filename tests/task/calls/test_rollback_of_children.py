@@ -9,6 +9,8 @@ from flowfabric.audit import audit
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 ff = FlowFabric("memory://")
 undone = []

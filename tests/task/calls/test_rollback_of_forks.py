@@ -11,6 +11,8 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.engine.operations import forks
 from tests.simulations import everywhere
 
+pytestmark = pytest.mark.slow
+
 ENDS = [
     ("cancel", "fail", "cancel"),
     ("fail", "drop", "fail"),

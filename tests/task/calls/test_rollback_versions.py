@@ -68,6 +68,7 @@ async def test_an_added_compensation_runs_wherever_it_stands(sim, did, names):
     assert ((await run.wait()).public_state, did) == (PublicState.CANCELLED, ["new", "refund"])
 
 
+@pytest.mark.slow
 async def test_a_re_run_that_is_held_back_for_a_renamed_compensation_has_not_registered_it(sim, did):
     run = await begin(sim, first := release(did, "refund", version=1))
     await sim.deploy(release(did, "pay back", version=2))

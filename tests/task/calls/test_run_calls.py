@@ -501,6 +501,7 @@ async def test_the_next_try_of_a_step_waits_again_for_a_child(ff, sim):
     assert await (await start(ff, body)).result() == 3
 
 
+@pytest.mark.slow
 async def test_asyncio_orders_and_times_out_waits_for_runs_and_children(ff, sim):
     async def body(task):
         runs = await asyncio.gather(*(ff.submit("job", hours) for hours in (3, 1, 2)))
@@ -590,6 +591,7 @@ async def test_a_task_that_outlives_its_handler_still_submits(ff, sim):
 # Plain handlers, other event loops and other stores
 
 
+@pytest.mark.slow
 def test_a_plain_handler_journals_the_calls_of_a_blocking_app():
     ff = with_helpers(sync.FlowFabric("memory://"))
 
@@ -647,6 +649,7 @@ async def test_a_plain_handler_may_call_from_an_event_loop_of_its_own(ff, simula
         assert (await run.result(), done) == ([1] * count, {1: count})
 
 
+@pytest.mark.slow
 async def test_a_run_in_another_store_is_polled(ff, sim):
     with sync.FlowFabric("memory://") as other_app:
         other = other_app.submit("nobody has it")

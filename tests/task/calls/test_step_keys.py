@@ -50,6 +50,7 @@ async def test_a_plain_handler_and_a_compensation_have_it_too(ff, sim):
     assert len(set(keys)) == len(keys) == 5
 
 
+@pytest.mark.slow
 async def test_a_service_that_honours_it_charges_each_round_once_wherever_the_worker_dies(ff):
     charged = set()
 
@@ -64,6 +65,7 @@ async def test_a_service_that_honours_it_charges_each_round_once_wherever_the_wo
         charged.clear()
 
 
+@pytest.mark.slow
 async def test_only_a_fresh_replay_and_a_fork_get_a_new_one(ff, sim):
     keys = []
 

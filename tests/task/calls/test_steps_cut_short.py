@@ -12,6 +12,8 @@ from flowfabric import SyncTask, Task
 from tests.simulations import everywhere
 from tests.task.journal.failing_steps import failing
 
+pytestmark = pytest.mark.slow
+
 
 async def in_task_group(work):
     async with asyncio.TaskGroup() as group:

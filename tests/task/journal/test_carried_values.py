@@ -17,6 +17,8 @@ from tests.simulations import everywhere
 from tests.task.journal.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 
+pytestmark = pytest.mark.slow
+
 
 class Channel:
     def __init__(self, did, name):

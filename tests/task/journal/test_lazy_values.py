@@ -8,6 +8,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, 
 from flowfabric import Task
 from tests.task.journal.failing_steps import failing
 
+pytestmark = pytest.mark.library
+
 
 class Base(MappedAsDataclass, DeclarativeBase):
     pass

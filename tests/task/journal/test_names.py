@@ -16,6 +16,8 @@ from flowfabric.task.base import runtime_of
 from tests.step_names import every_name
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, why
 
+pytestmark = pytest.mark.slow
+
 
 def ordering(did, name, *, in_branch=False, **options):
     """An app whose step ``name`` follows a step ``items`` that has a try, a failure and a step inside."""

@@ -15,6 +15,8 @@ from flowfabric.core.roles import Role
 from flowfabric.testing import simulate
 from tests.task.journal.failing_steps import SHAPES, after_except, failing, in_except
 
+pytestmark = pytest.mark.slow
+
 DAY = timedelta(days=1)
 TELL = {
     "step": lambda ff, task, did, text: task.step("tell", did.append, text),

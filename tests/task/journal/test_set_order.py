@@ -12,6 +12,8 @@ from flowfabric.testing import simulate
 from tests.simulations import everywhere
 from tests.worker.reruns import why
 
+pytestmark = pytest.mark.slow
+
 order = ["ann", "bob", "cy", "dee"]
 clock = itertools.count()
 

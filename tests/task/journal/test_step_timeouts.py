@@ -58,6 +58,7 @@ async def test_a_sync_step_times_out_too(ff, sim):
     await (await ff.submit(order)).result()
 
 
+@pytest.mark.slow
 async def test_a_simulation_waits_for_the_code_after_a_timed_out_wait(ff, sim):
     @ff.handler
     def order(task: SyncTask):

@@ -110,6 +110,7 @@ async def test_a_step_that_moves_into_a_group_or_out_of_it_does_not_run_again(si
     assert (await run.state(), did) == ("waiting", ["a"])
 
 
+@pytest.mark.slow
 async def test_a_recorded_step_of_a_slow_thread_holds_nothing_back(sim, did):
     def app(pause_s, steps):
         def order(task: SyncTask) -> None:
@@ -248,6 +249,7 @@ async def test_a_call_that_is_added_to_the_winner_of_a_race_is_held_back(sim, ad
     assert did == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", ["sleep", "signal"])
 @pytest.mark.parametrize("winner_waits", [False, True])
 async def test_a_task_that_the_winner_of_a_race_has_left_running_continues(sim, wait, winner_waits):

@@ -238,6 +238,7 @@ async def test_a_background_task_does_not_keep_a_waiting_handler_in_the_worker(f
     assert await run.result() == "go"
 
 
+@pytest.mark.slow
 async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
     ff, sim, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -281,6 +282,7 @@ async def test_a_suspension_with_an_outcome_of_its_own_is_waited_for_alone(ff, s
     assert view.failure_reason == "suspension_timeout:fail"
 
 
+@pytest.mark.slow
 async def test_threads_of_a_plain_handler_wait_at_the_same_time(ff, sim) -> None:
     steps: list[str] = []
 

@@ -5,6 +5,8 @@ import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
 from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.testing import crash_at_each_step, simulate
@@ -68,6 +70,7 @@ async def test_work_that_kills_every_worker_fails_in_the_end(ff, sim):
     assert (await run.wait()).public_state == "failed"
 
 
+@pytest.mark.slow
 async def test_a_worker_dies_in_each_step_and_behind_each_record(ff):
     did, seen = [], {}
 

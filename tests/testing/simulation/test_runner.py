@@ -116,6 +116,7 @@ async def test_an_attempt_that_hangs_meets_its_timeout(ff, sim):
     assert (await (await ff.submit(hang)).wait()).public_state == "expired"
 
 
+@pytest.mark.slow
 async def test_a_handler_that_hangs_delays_no_other_result_and_can_be_cancelled(ff, asker, sim):
     @ff.handler
     async def hang():

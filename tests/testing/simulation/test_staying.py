@@ -15,6 +15,8 @@ from flowfabric.testing.simulation import stalls
 from tests.simulations import START, everywhere
 from tests.worker.stage import until
 
+pytestmark = pytest.mark.slow
+
 
 def seconds_of(sim):
     return round((sim.now - START).total_seconds())

@@ -16,6 +16,8 @@ from flowfabric.core.rules.signals import deliver
 from tests.core.mailbox import send, wait
 from tests.core.waits import KEY, anything, seed, suspend
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _seeded(book):

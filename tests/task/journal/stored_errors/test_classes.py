@@ -19,6 +19,8 @@ from flowfabric.task.journal.stored_errors.records import StoredClass, StoredObj
 from tests.project.tree import ROOT
 from tests.task.journal.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
 
+pytestmark = pytest.mark.library
+
 
 @pytest.fixture
 def deploy(monkeypatch):

@@ -26,6 +26,8 @@ from starlette.exceptions import HTTPException
 from flowfabric.task.journal.exceptions import failure_of
 from tests.task.journal.stored_errors.journal import HeldBack, raised_by, rebuilt, stored
 
+pytestmark = pytest.mark.library
+
 SECRET = "planted-Marker-4711"
 URL = "https://crm.example/customers?page=2"
 BODY = {"error": {"code": "busy", "password": "required", "max_tokens": "5", "next_token": "abcdefgh12"}}

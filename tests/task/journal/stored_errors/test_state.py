@@ -304,6 +304,7 @@ def test_an_extreme_exception_is_stored_within_the_limit_and_keeps_its_class(nam
     assert bool(failure_of(error).lost) == (name != "failing str")
 
 
+@pytest.mark.slow
 def test_reading_a_member_beyond_the_size_limit_holds_the_execution_back():
     made = rebuilt(ExceptionGroup("all", [OSError(5, "x" * 500) for _ in range(2_000)]))
     assert len(made.subgroup(OSError).exceptions) == 2_000
@@ -312,6 +313,7 @@ def test_reading_a_member_beyond_the_size_limit_holds_the_execution_back():
         _ = made.exceptions[-1].errno
 
 
+@pytest.mark.slow
 def test_a_group_whose_members_cannot_even_be_listed_holds_back():
     data = stored(ExceptionGroup("all", [ValueError() for _ in range(10_000)]))
     with pytest.raises(HeldBack, match="ExceptionGroup cannot be rebuilt"):
