@@ -92,7 +92,7 @@ def _operator_topics(events: Sequence[Event | None], namespace: str) -> set[str]
     }
 
 
-def _family_topics(families: Collection[Family], namespace: str | None = None) -> list[str]:
+def family_topics(families: Collection[Family], namespace: str | None = None) -> list[str]:
     """Return the topics that together list all entries with events of these families."""
     names = [family.value for family in families] + [BULK] * (Family.OPERATOR in families)
     return names if namespace is None else [f"{name}:{namespace}" for name in names]
@@ -150,7 +150,7 @@ class PackedLog(ABC):
         if execution_id is not None:
             topics = [stored_name(execution_id)]
         elif namespace is not None or families is not None:
-            topics = _family_topics(wanted, namespace)
+            topics = family_topics(wanted, namespace)
         matches: list[StoredEvent] = []
         read, size = 0, min(limit, FIRST_ENTRIES)
         while wanted:
@@ -232,7 +232,7 @@ class PackedLog(ABC):
     async def forget_events(self, family: Family, upto: int) -> None:
         while True:
             trimmed = await self.trimmed_events()
-            entries = await self.read_entries(_family_topics([family]), 0, ENTRIES_MAX)
+            entries = await self.read_entries(family_topics([family]), 0, ENTRIES_MAX)
             if not (
                 rewrites := await self._trim_rewrites(entries, set(Family) - {family}, 0, min(upto, trimmed))
             ):
@@ -274,12 +274,12 @@ class PackedLog(ABC):
                 # Leave the corrupt entry in place if it holds events of a family that is exempt from
                 # trimming. Readers of that family must get the corruption error instead of silently missing
                 # events.
-                topics = _family_topics(UNTRIMMED_FAMILIES.intersection(sparing))
+                topics = family_topics(UNTRIMMED_FAMILIES.intersection(sparing))
                 spared = await self.read_entries(topics, last - 1, 1) if topics else []
                 if last <= upto and not (spared and spared[0][0] == last):
                     # Empty the entry instead of deleting it: the index still lists it under topics that
                     # can no longer be determined.
-                    rewrites.append(Rewrite(last, _pack([]), set(_family_topics(list(Family))), data))
+                    rewrites.append(Rewrite(last, _pack([]), set(family_topics(list(Family))), data))
             else:
                 kept = [
                     None if event and after < sequence <= upto and event.family not in sparing else event

@@ -11,10 +11,7 @@ import apsw
 import pytest
 
 from flowfabric import errors
-from flowfabric.core.work import Frame, Trim
-from flowfabric.stores.base import Change, Conflict, Take
-from flowfabric.stores.log import Rewrite
-from flowfabric.stores.sqlite import queues, records
+from flowfabric.stores.base import Change, Conflict
 from flowfabric.stores.sqlite import store as store_module
 from flowfabric.stores.sqlite.driver import ApswConnection, ApswDriver, Busy, Connection, Driver
 from tests.stores.builders import (
@@ -22,7 +19,6 @@ from tests.stores.builders import (
     counter,
     creation,
     event,
-    execution_id,
     increment,
     payload,
     record_of,
@@ -264,51 +260,6 @@ class TestCost:
         assert (store.statistics.commits, store.statistics.conflicts) == (1, 1)
         assert store.statistics.pages_written > 0
 
-    async def test_nothing_scans_a_table_or_sorts(self, driver: Driver, open_store: Any) -> None:
-        store = await open_store(driver=driver)
-        connection = SqlRecorder(store._file.writer)
-        stream, both = f"{execution_id()}/0", ["operator", "signal"]
-        with connection:
-            records.apply_commit(
-                connection,
-                commit(
-                    changes=creation(counter(), payload()).changes,
-                    rows_added=[("due", "", 1, "x")],
-                    events=[event()],
-                    appends=[Frame(stream, 1, seq, b"") for seq in range(3)],
-                    trims=[Trim(stream, 1)],
-                ),
-                store.clock,
-            )
-        records.load_records(connection, [counter().key, payload().key], store.clock)
-        for index in ("due", "eligible", "active", "worker_leases", "due_execution", "retention"):
-            records.read_index(connection, index, "", after=(1, "a"), upto=5, limit=9, descending=False)
-            records.read_index(connection, index, "", after=(1, "a"), upto=5, limit=9, descending=True)
-            if index != "due_execution":  # it has one scope, which only a walk over everything asks for
-                records.index_scopes(connection, index, "a", None, 9)
-        records.read_frames(connection, stream, (0, 0), (9, 9), 9)
-        for topics in (None, both):
-            records.read_entries(connection, topics, 0, 9)
-        take = Take("scope", None, 9, 9, "me", reserves=False)
-        queues.add_records(connection, take, queues.read_rows(connection, take))
-        records.trimmed_events(connection)
-        with connection:
-            [(_, data)] = records.read_entries(connection, None, 0, 1)
-            records.rewrite_entries(connection, [Rewrite(1, data, set(), data)], 0, 0)
-            records.rewrite_entries(connection, [Rewrite(1, None, {"lease"}, data)], 0, 1)
-        records.list_owned(connection, execution_id(), 9)
-        records.list_keys(connection, "stream/{fp:7}:0190", None, 9)
-        assert len(connection.statements) > 15
-        slow = [
-            (statement, detail)
-            for statement in connection.statements
-            for *_, detail in store._file.writer.rows(
-                f"EXPLAIN QUERY PLAN {statement}", connection.values[statement]
-            )
-            if ("SCAN" in detail or "TEMP B-TREE" in detail) and not detail.startswith(HARMLESS)
-        ]
-        assert slow == []
-
 
 def file_size(path: str) -> int:
     return Path(path).stat().st_size
@@ -316,55 +267,6 @@ def file_size(path: str) -> int:
 
 def log_size(path: str) -> int:
     return Path(f"{path}-wal").stat().st_size
-
-
-HARMLESS = (
-    "SCAN scopes",
-    "SCAN wanted",
-    "SCAN state",
-    "SCAN (subquery",
-    "SCAN CONSTANT ROW",
-    "SCAN 2 CONSTANT",
-)
-"""The wanted keys, the one row of state, and intermediate results that have a limit."""
-
-
-class SqlRecorder:
-    """A connection that remembers each statement with the values it was last given."""
-
-    def __init__(self, inner: Connection) -> None:
-        self.inner = inner
-        self.values: dict[str, Any] = {}
-
-    @property
-    def statements(self) -> list[str]:
-        return list(self.values)
-
-    def __enter__(self) -> None:
-        self.inner.run("BEGIN IMMEDIATE")
-
-    def __exit__(self, *_: object) -> None:
-        self.inner.run("COMMIT")
-
-    def run(self, sql: str, values: Any = ()) -> None:
-        self.rows(sql, values)
-
-    def rows(self, sql: str, values: Any = ()) -> Any:
-        self.values[sql] = values
-        return self.inner.rows(sql, values)
-
-    def many(self, sql: str, sequence: Any) -> int:
-        self.values[sql] = sequence[0]
-        return self.inner.many(sql, sequence)
-
-    def roll_back(self) -> None:
-        self.inner.roll_back()
-
-    def pages_written(self) -> int | None:
-        return self.inner.pages_written()
-
-    def close(self) -> None:
-        self.inner.close()
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from flowfabric.stores.base import (
 )
 from flowfabric.stores.clock import host_clock_ms
 from flowfabric.stores.keys import SEPARATOR, stored_name
+from flowfabric.stores.sqlite.records import BY_KEY
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection
@@ -29,8 +30,9 @@ _ROWS: Final = (
 )
 _RECORDS: Final = (
     "SELECT e.id, e.version, e.data, p.version, p.data FROM json_each(?) AS wanted "
-    "CROSS JOIN ff_execution AS e ON e.key = wanted.value || 'execution' "
-    "LEFT JOIN large_record AS p ON p.key = wanted.value || 'payload' AND length(p.data) <= ?"
+    f"CROSS JOIN ff_execution AS e {BY_KEY['ff_execution']} ON e.key = wanted.value || 'execution' "
+    f"LEFT JOIN large_record AS p {BY_KEY['large_record']} "
+    "ON p.key = wanted.value || 'payload' AND length(p.data) <= ?"
 )
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
+from flowfabric.core.events import Family
 from flowfabric.core.records import Key
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Commit, Conflict, Loaded, is_owned, loaded_row
@@ -20,7 +21,7 @@ from flowfabric.stores.keys import (
     stored_prefix_bounds,
     stored_suffix,
 )
-from flowfabric.stores.log import Rewrite
+from flowfabric.stores.log import Rewrite, family_topics
 from flowfabric.stores.notifications import notice_of
 from flowfabric.stores.tables import (
     COLUMNS,
@@ -47,6 +48,10 @@ END: Final = b""
 NOTICES_CHARS_MAX: Final = 3_500
 """The space for notices in the ``state`` row. The row must fit in the one page that every commit writes."""
 
+BY_KEY: Final = {table: f"INDEXED BY sqlite_autoindex_{table}_1" for table in TABLES}
+"""The clause for looking up several keys. SQLite would scan a table that was small at ``ANALYZE``."""
+
+_ALL_TOPICS: Final = family_topics(list(Family))
 _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table in TABLES) + ")"
 
 # The clock row and all records are read in one statement, so that they come from one snapshot. The unary plus
@@ -54,7 +59,7 @@ _ALL_KEYS: Final = "(" + " UNION ALL ".join(f"SELECT key FROM {table}" for table
 # cross join makes SQLite iterate over the requested keys and look up each record.
 _LOAD: Final = "SELECT NULL, +clock_latest_ms, +clock_offset_ms FROM state" + "".join(
     f" UNION ALL SELECT +{table}.key, +version, +data "
-    f"FROM json_each(?) AS wanted CROSS JOIN {table} ON {table}.key = wanted.value"
+    f"FROM json_each(?) AS wanted CROSS JOIN {table} {BY_KEY[table]} ON {table}.key = wanted.value"
     for table in TABLES
 )
 _CONFLICTS: Final = " UNION ALL ".join(
@@ -130,7 +135,7 @@ def load_data(connection: Connection, kind: str, identities: Iterable[str], cont
     """Read the encoded records of one kind that contain some bytes."""
     table = TABLE_OF[kind]
     rows = connection.rows(
-        f"SELECT data FROM json_each(?1) AS wanted CROSS JOIN {table} AS stored "
+        f"SELECT data FROM json_each(?1) AS wanted CROSS JOIN {table} AS stored {BY_KEY[table]} "
         "ON stored.key = wanted.value WHERE ?2 IS NULL OR instr(data, ?2)",
         (_json(stored_keys(kind, identities)), containing or None),
     )
@@ -195,7 +200,8 @@ def apply_commit(
     for table in TABLES:
         if removed := writes.removed[table]:
             connection.run(
-                f"DELETE FROM {table} WHERE key IN (SELECT value FROM json_each(?) AS wanted)",
+                f"DELETE FROM {table} {BY_KEY[table]} "
+                "WHERE key IN (SELECT value FROM json_each(?) AS wanted)",
                 (_json(removed),),
             )
         _many(connection, _UPSERTS[table], [(*row, number) for row in writes.written[table]])
@@ -377,18 +383,20 @@ def read_entries(
     connection: Connection, topics: list[str] | None, after: int, limit: int
 ) -> list[tuple[int, bytes]]:
     """Read event log entries; see ``PackedLog.read_entries``. Each topic needs its own index scan."""
-    where = "sequence > ?1"
-    if topics is not None:
-        reads = " UNION ALL ".join(
-            f"SELECT * FROM (SELECT sequence FROM ff_log_topic WHERE topic = ?{number} AND sequence > ?1 "
-            "ORDER BY sequence LIMIT ?2)"
-            for number in range(3, len(topics) + 3)
-        )
-        where = f"sequence IN ({reads})"
-    return connection.rows(
-        f"SELECT sequence, data FROM ff_log WHERE {where} ORDER BY sequence LIMIT ?2",
-        (after, limit, *(topics or ())),
+    # Each entry is looked up by itself. For a range or a list of row ids, SQLite would scan a table that was
+    # small at ``ANALYZE``, and no clause forbids that.
+    if topics is None:
+        topics = _ALL_TOPICS
+    reads = " UNION ".join(
+        f"SELECT sequence FROM ff_log_topic WHERE topic = ?{number} AND sequence > ?1"
+        for number in range(3, len(topics) + 3)
     )
+    rows = connection.rows(
+        "SELECT sequence, (SELECT data FROM ff_log WHERE sequence = wanted.sequence) "
+        f"FROM ({reads} ORDER BY sequence LIMIT ?2) AS wanted",
+        (after, limit, *topics),
+    )
+    return sorted(row for row in rows if row[1] is not None)
 
 
 def last_event(connection: Connection) -> int:
