@@ -6,6 +6,7 @@ Records are kept encoded, so callers cannot mutate committed data.
 from __future__ import annotations
 
 import asyncio
+import heapq
 from bisect import bisect_left, bisect_right, insort
 from itertools import chain, islice
 from typing import TYPE_CHECKING
@@ -38,7 +39,7 @@ class MemoryStore:
         self._indexes: dict[tuple[str, str], list[tuple[int, str]]] = {}
         self._events: list[Event] = []
         self._sequences: dict[str | None, list[int]] = {}
-        """The sequence numbers of each execution's untrimmed events."""
+        """The sequence numbers of the untrimmed events, by execution id and by family."""
         self._trimmed_events = 0
         self._spared_events: list[StoredEvent] = []
         self._frames: dict[str, list[Frame]] = {}
@@ -120,6 +121,7 @@ class MemoryStore:
     def _append_events(self, events: list[Event]) -> None:
         for sequence, event in enumerate(events, self._trimmed_events + len(self._events) + 1):
             self._sequences.setdefault(event.execution_id, []).append(sequence)
+            self._sequences.setdefault(event.family, []).append(sequence)
         self._events += events
 
     def _add_row(self, row: IndexRow) -> None:
@@ -217,9 +219,10 @@ class MemoryStore:
         execution_id: str | None = None,
         limit: int = 100,
     ) -> list[StoredEvent]:
+        topics = families if execution_id is None else (execution_id,)
         matches = (
             stored
-            for stored in chain(self._spared_events, self._kept_events(after, execution_id))
+            for stored in chain(self._spared_events, self._kept_events(after, topics))
             if stored.sequence > after
             and (families is None or stored.event.family in families)
             and namespace in (None, stored.event.namespace)
@@ -227,12 +230,16 @@ class MemoryStore:
         )
         return list(islice(matches, limit))
 
-    def _kept_events(self, after: int, execution_id: str | None = None) -> Iterator[StoredEvent]:
-        """Yield the untrimmed events after sequence number ``after``."""
+    def _kept_events(self, after: int, topics: Iterable[str] | None = None) -> Iterator[StoredEvent]:
+        """Yield the untrimmed events after number ``after``: all, or those of some executions or families."""
         first = self._trimmed_events + 1
-        kept = range(first, first + len(self._events))
-        sequences = kept if execution_id is None else self._sequences.get(execution_id, [])
-        for sequence in sequences[bisect_right(sequences, after) :]:
+        sequences: Iterable[int] = range(max(first, after + 1), first + len(self._events))
+        if topics is not None:
+            lists = [self._sequences.get(topic, []) for topic in topics]
+            sequences = heapq.merge(
+                *(map(one.__getitem__, range(bisect_right(one, after), len(one))) for one in lists)
+            )
+        for sequence in sequences:
             yield StoredEvent(sequence=sequence, event=self._events[sequence - first])
 
     async def last_event(self) -> int:
@@ -245,10 +252,10 @@ class MemoryStore:
         count = min(max(0, upto - self._trimmed_events), len(self._events))
         trimmed = islice(self._kept_events(self._trimmed_events), count)
         self._spared_events += [stored for stored in trimmed if stored.event.family in sparing]
-        for execution_id in {event.execution_id for event in self._events[:count]}:
-            sequences = self._sequences.pop(execution_id)
+        for topic in {one for event in self._events[:count] for one in (event.execution_id, event.family)}:
+            sequences = self._sequences.pop(topic)
             if remaining := sequences[bisect_right(sequences, upto) :]:
-                self._sequences[execution_id] = remaining
+                self._sequences[topic] = remaining
         del self._events[:count]
         self._trimmed_events += count
 
