@@ -28,6 +28,8 @@ class Children:
         self.sending: set[asyncio.Task[Any]] = set()
         self._unread = iter(list(journal))
         self._in_branches: dict[str, ChildGroupEntry] = {}
+        """The groups that branches have submitted, by the id of their first child."""
+        self._ids_by_branch: dict[str, list[str]] = {}
 
     def sent(self, sending: asyncio.Task[Any]) -> None:
         """Stop tracking a submission of child executions once the submission has finished.
@@ -42,12 +44,13 @@ class Children:
         """Remember a group of children, so that they can be cancelled with the branch that submitted them."""
         if entry is not None and entry.lineage:
             self._in_branches[entry.first_child_id] = entry
+            for branch in entry.lineage:
+                self._ids_by_branch.setdefault(branch, []).append(entry.first_child_id)
 
     def take_groups_of(self, branches: Collection[str]) -> list[ChildGroupEntry]:
         """Remove and return the child groups that these branches submitted."""
         for recorded in self._unread:
             if role_of(recorded) in (Role.CHILDREN, Role.RESUBMISSION):
                 self.add(ChildGroupEntry.read(recorded.value))
-        labels = set(branches)
-        child_ids = [key for key, entry in self._in_branches.items() if labels.intersection(entry.lineage)]
-        return [self._in_branches.pop(key) for key in child_ids]
+        child_ids = [child_id for branch in branches for child_id in self._ids_by_branch.pop(branch, ())]
+        return [self._in_branches.pop(child_id) for child_id in child_ids if child_id in self._in_branches]

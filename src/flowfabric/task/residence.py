@@ -109,5 +109,5 @@ def release_journal(runtime: Runtime) -> None:
     collected by the number of new objects, however many bytes they hold.
     """
     journal = runtime.journal
-    journal.recorded.clear()
+    journal.release_entries()
     journal.guard.release()

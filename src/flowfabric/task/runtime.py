@@ -86,11 +86,13 @@ class Runtime:
         idempotency_key: the prefix of all ids that must be the same in every run.
         has_read_lease: whether code outside steps has read a value that the next lease changes, such as
             ``task.fence``.
+        last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
         arguments: the handler's decoded input, by parameter.
         dependencies: the values of its dependencies, by parameter.
     """
 
     has_read_lease = False
+    last_outcome_at: int | None = None
     arguments: Mapping[str, Any] = MappingProxyType({})
     dependencies: Mapping[str, Any] = MappingProxyType({})
 

@@ -111,10 +111,16 @@ async def _cancel_group(runtime: Runtime, entry: ChildGroupEntry) -> None:
         )
 
 
-def _has_signalled(entries: Iterable[JournalEntry], execution_id: str) -> bool:
-    """Return whether a journal records a signal to this execution."""
-    names = (split(one.full_name or one.name)[1] for one in entries if role_of(one) is Role.RUN_CALL)
-    return any(name.startswith(f"ff.run.signal {execution_id} ") for name in names)
+def _signalled_id(entry: JournalEntry) -> str | None:
+    """Return the id of the execution to which an entry records a signal, or None."""
+    words = split(entry.full_name or entry.name)[1].split(" ")
+    return words[1] if role_of(entry) is Role.RUN_CALL and words[0] == "ff.run.signal" else None
+
+
+def _failed_name(entry: JournalEntry) -> str | None:
+    """Return the name, without its path, of the call whose failure an entry records, or None."""
+    owner = owner_of(entry.name) if role_of(entry) is Role.FAILURE else None
+    return None if owner is None else split(owner[0])[1]
 
 
 class FailedChildren(Exception):
@@ -518,11 +524,9 @@ class Group:
         """Return whether the handler has gone on after the child's failure in ``result`` or ``wait``."""
         journal, number = self._runtime.journal, self.entry.group
         names = f"result of child {number}", f"end of child {number}"
-        for recorded in journal.recorded.values():
-            owner = owner_of(recorded.name) if role_of(recorded) is Role.FAILURE else None
-            if owner is None or split(owner[0])[1] not in names:
-                continue
-            if recorded.ordinal == journal.count(owner, Role.RETRY):
+        for recorded in (failure for name in names for failure in journal.select(_failed_name, name)):
+            owner = owner_of(recorded.name)
+            if owner is not None and recorded.ordinal == journal.count(owner, Role.RETRY):
                 classes = {name for _, name in journal.value_of(recorded, StepFailure).classes}
                 if classes & {errors.RunEnded.__name__, FailedChildren.__name__}:
                     return True
@@ -531,8 +535,8 @@ class Group:
     async def _refuse_restart_after_signals(self) -> None:
         """Raise ``ReplayNotAllowed`` if a rolled-back child has exchanged signals with its parent."""
         runtime, entry = self._runtime, self.entry
-        if _has_signalled(runtime.journal.recorded.values(), entry.first_child_id) or _has_signalled(
-            await self._journal_of_child(), entry.parent_id
+        if runtime.journal.select(_signalled_id, entry.first_child_id) or any(
+            _signalled_id(recorded) == entry.parent_id for recorded in await self._journal_of_child()
         ):
             raise errors.ReplayNotAllowed(
                 f"The child {entry.first_child_id} was rolled back and would start from nothing, but the "

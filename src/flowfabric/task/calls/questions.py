@@ -109,7 +109,7 @@ class Question:
         )
         self._current = self._history[-1] if self._history else self._own
         compensations = journal.compensations
-        if compensations.replaying() and compensations.unreached:
+        if compensations.replaying() and compensations.has_unreached:
             # When a rollback re-runs the handler, use the last question that was answered, even if a newer
             # question is still open. The handler needs that answer to reach its compensations.
             answered = [
@@ -245,11 +245,11 @@ class Question:
     def _has_steps_since(self, call: JournalCall, answer: JournalEntry) -> bool:
         """Return whether a step or a child was recorded after an answer. Concurrent branches are ignored."""
         journal, lineage = self._journal, list(call.branch.lineage())
-        for entry in journal.recorded.values():
+        for entry in reversed(journal.select(_is_action, group=True)):
             is_later = entry.recorded_at >= answer.recorded_at
             if not is_later or entry.ordinal < journal.ordinals.get(entry.name, 0):
                 continue
-            if role_of(entry) not in ACTIONS or (name := full_name_of(entry)) is None:
+            if (name := full_name_of(entry)) is None:
                 continue
             path = split(name)[0]
             ancestor = next(branch for branch in lineage if path.startswith(branch.path))
@@ -301,3 +301,7 @@ def _input_digest(data: bytes) -> str:
 
 def _digest(value: object) -> str:
     return hashlib.blake2b(ascii(value).encode(), digest_size=8).hexdigest()
+
+
+def _is_action(entry: JournalEntry) -> bool:
+    return role_of(entry) in ACTIONS

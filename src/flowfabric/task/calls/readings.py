@@ -27,11 +27,13 @@ async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
     """Implement ``Task.inputs``."""
     async with runtime.journal.unjournalled("inputs") as call:
         journal = runtime.journal
-        times = (entry.recorded_at for entry in journal.recorded.values() if _is_outcome(journal, entry))
+        if runtime.last_outcome_at is None:
+            times = (entry.recorded_at for entry in journal.recorded.values() if _is_outcome(journal, entry))
+            runtime.last_outcome_at = max(times, default=0)
         fix = FixParentResultsArgs(
             execution_id=runtime.execution_id,
             fence=runtime.claim.fence,
-            last_recorded_at=max(times, default=None),
+            last_recorded_at=runtime.last_outcome_at or None,
         )
         upstreams = (await runtime.leased.execute(fix)).results
         # Store the upstream names for re-runs. An open flow may gain edges, and a journal of an earlier

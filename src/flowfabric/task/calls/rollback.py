@@ -101,7 +101,7 @@ async def on_rollback(
         if compensations.replay is not None:
             return
         register = functools.partial(_register, runtime, journal_call.log)
-        if journal.guard.is_other_version and compensations.unreached and not compensations.is_caught_up:
+        if journal.guard.is_other_version and not compensations.is_caught_up and compensations.has_unreached:
             compensations.before_new_call = register
             return
         await register()
@@ -236,7 +236,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         try:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
-                has_all = not compensations.unreached
+                has_all = not compensations.has_unreached
                 if not await _is_at_work(runtime, at_locks=not has_all):
                     break
                 if has_all and not gate.is_busy:

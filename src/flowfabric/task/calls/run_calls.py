@@ -319,7 +319,7 @@ class JournalledCalls:
             is_since_format_4 and self._runtime.claim.journal_format < FORMAT_4
         )
         is_old_replay = is_old and compensations.replaying() is not None
-        return is_old_replay and bool(compensations.unreached)
+        return is_old_replay and compensations.has_unreached
 
     async def _from_other_loop(self, make: Callable[[], Awaitable[T]]) -> T:
         """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""

@@ -71,6 +71,11 @@ class Compensations:
         """The keys of the registered compensations that this run has not reached."""
         return self.registered - self.found.keys()
 
+    @property
+    def has_unreached(self) -> bool:
+        """Whether there are any. The sizes answer this at once while a re-run is on its way to them."""
+        return len(self.registered) > len(self.found) or bool(self.unreached)
+
     def replaying(self) -> Member | None:
         """Return the cancel scope in which a rollback is re-running the handler.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import Undecodable
@@ -20,7 +21,7 @@ from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, st
 from flowfabric.task.leases.lease import Stop
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.task.leases.engine import LeasedEngine
 
@@ -43,6 +44,8 @@ class Entries:
     """
 
     has_read_state = False
+    _read_until = 0
+    """The time of the latest entry that ``read_again`` has read."""
 
     def __init__(self, leased: LeasedEngine, entries: Iterable[JournalEntry]) -> None:
         self.leased = leased
@@ -50,6 +53,8 @@ class Entries:
         self.full_names: dict[str, str] = {}
         self.repeats_failures = False
         self.received_sets = ReceivedSets() if self.recorded else None
+        self._selections: dict[object, tuple[int, dict[object, list[JournalEntry]]]] = {}
+        """For each function given to ``select``, the number of entries that it has seen, and its groups."""
         self._adopt_claim()
 
     def _adopt_claim(self) -> None:
@@ -78,6 +83,20 @@ class Entries:
         while attachment_key(journal_key, role, count) in self.recorded:
             count += 1
         return count
+
+    def select(self, group_of: Callable[[JournalEntry], object], group: object) -> Sequence[JournalEntry]:
+        """Return the entries that a module-level function assigns to a group. It sees each entry once."""
+        seen, groups = self._selections.get(group_of, (0, {}))
+        added = list(islice(reversed(self.recorded.values()), len(self.recorded) - seen))
+        for entry in reversed(added):
+            groups.setdefault(group_of(entry), []).append(entry)
+        self._selections[group_of] = len(self.recorded), groups
+        return groups.get(group, ())
+
+    def release_entries(self) -> None:
+        """Drop the entries, because the run has ended."""
+        self.recorded.clear()
+        self._selections = {}
 
     def full_name(self, journal_key: JournalKey) -> str:
         """Return the ``full_name`` to store with an entry: empty, unless the entry's name is a digest."""
@@ -117,11 +136,19 @@ class Entries:
         return self.now_ms
 
     async def read_again(self) -> None:
-        """Reload the journal from the store, including the entries that this run has written."""
-        read = ReadJournalArgs(execution_id=self.work["execution_id"], with_order=True)
-        for entry in (await self.leased.execute(read)).entries:
-            self.recorded[entry.name, entry.ordinal] = entry
-            self.now_ms = max(self.now_ms, entry.recorded_at)
+        """Bring ``recorded`` up to date, including the entries that this run has written."""
+        # An entry can be committed after one with a later time. Then the count differs, and all are read.
+        for since in (self._read_until, 0):
+            read = ReadJournalArgs(
+                execution_id=self.work["execution_id"], with_order=True, since=since, with_total=since > 0
+            )
+            page = await self.leased.execute(read)
+            for entry in page.entries:
+                self.recorded[entry.name, entry.ordinal] = entry
+                self._read_until = entry.recorded_at
+            self.now_ms = max(self.now_ms, self._read_until)
+            if not since or page.total == len(self.recorded):
+                return
 
     async def record_value(
         self, journal_key: JournalKey, role: Role, value: Any, returns: Any, **fields: Any

@@ -123,7 +123,8 @@ class ReturnedFailures:
 
     def __init__(self) -> None:
         self._open: list[Failure] = []
-        self._links: list[tuple[BaseException, Failure]] = []
+        self._links: dict[int, tuple[BaseException, list[Failure]]] = {}
+        """Each exception with the failures that have led to it, by its ``id()``."""
 
     def add(self, failure: Failure, raised: BaseException | None) -> None:
         """Note that a failure is reaching the handler now, possibly as the exception ``raised``."""
@@ -134,13 +135,13 @@ class ReturnedFailures:
     def note_call(self, raised: BaseException | None) -> None:
         """Note that the handler is making a call, while ``raised`` is passing through it or being handled."""
         self._open = [failure for failure in self._open if not failure.is_handled]
-        if raised is not None:
-            self._links += [(raised, failure) for failure in self._open]
+        if raised is not None and self._open:
+            self._links.setdefault(id(raised), (raised, []))[1].extend(self._open)
 
     def behind(self, reasons: Iterable[BaseException]) -> list[BaseException]:
         """Return the exceptions of the failures that have led to any of these exceptions."""
-        ids = set(map(id, reasons))
-        return [failure.error for raised, failure in self._links if id(raised) in ids]
+        links = filter(None, map(self._links.get, map(id, reasons)))
+        return [failure.error for _, failures in links for failure in failures]
 
 
 class PaidFor(Exception):

@@ -71,6 +71,8 @@ class GateLog:
         self._series = f"{series}/{path}"
         self._may_diverge = may_diverge
         self._failures: list[Failure] = []
+        self._failed_keys: dict[int, list[JournalKey]] = {}
+        """The keys of the failed calls, by the ``id()`` of their exception."""
         self._unstored: list[Failure] = []
         self._unhandled: list[Failure] = []
         """The failures whose cleanup function must run once the handler has caught them and continued."""
@@ -130,6 +132,7 @@ class GateLog:
         failure.position = len(delivered) - bool(delivered and delivered[-1].key == failure.key)
         failure.note_witnesses()
         self._failures.append(failure)
+        self._failed_keys.setdefault(id(failure.error), []).append(failure.journal_key)
         if failure.stored is not None:
             self._unstored.append(failure)
         if failure.on_handled is not None:
@@ -249,7 +252,7 @@ class GateLog:
     def point_of(self, reasons: Sequence[BaseException]) -> int:
         """Return a digest of the progress and of the failed calls behind these exceptions; 0 without any."""
         ids = set(map(id, reasons))
-        failed = sorted(failure.journal_key for failure in self._failures if id(failure.error) in ids)
+        failed = sorted(key for error_id in ids for key in self._failed_keys.get(error_id, ()))
         return digest_of("point", failed and [failed, self.returned])
 
     def latest_point(self) -> int:

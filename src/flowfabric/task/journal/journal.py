@@ -30,7 +30,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
 from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
+from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, step_path
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
@@ -124,8 +124,11 @@ class Journal(Entries):
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
-        self._made: list[MadeCall] = []
-        """The calls that this run has made during an exception or after a failure."""
+        self._made: dict[str, list[MadeCall]] = {}
+        """The calls that this run has made during an exception or after a failure.
+
+        Each is listed under the handler's empty path, and under the path of every step around it.
+        """
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
         """The journal names that were used by a call whose order a re-run cannot reproduce.
@@ -302,7 +305,11 @@ class Journal(Entries):
             self.cleanups.note_values(journal_key, values_of(arguments))
         if may_react and self.claim.journal_format >= FORMAT_4:
             call = replace(call, name=journal_key[0], ordinal=journal_key[1])
-            self._made.append(MadeCall(call, branch, error, next_tick()))
+            made = MadeCall(call, branch, error, next_tick())
+            self._made.setdefault("", []).append(made)
+            for scope in branch.cancel_scopes:
+                if isinstance(scope, Try):
+                    self._made.setdefault(step_path(*scope.journal_key), []).append(made)
         return journal_key, count
 
     def rewind(self, names: set[str]) -> None:
@@ -465,18 +472,18 @@ class Journal(Entries):
         This method is called after the handler, or a try of a step, has raised an exception. ``path``
         is the prefix of the names inside that step.
         """
-        lease, reasons = self.leased.lease, self._reasons_of(error)
+        lease, reasons, made = self.leased.lease, self._reasons_of(error), self._made.get(path, ())
         with engine_code():
             if not lease.is_interrupted:
                 if self._made:
                     # This comes first, because the retry markers let a re-run get further.
                     retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self._mark(path, reactions(self._made, reasons, failed_at, retried))
+                    await self._mark(path, reactions(made, reasons, failed_at, retried))
                 await log.end_attempt(reasons)
             elif self._made and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
-                    await self._mark(path, reactions(self._made, reasons, lease.interrupted_at, ()))
+                    await self._mark(path, reactions(made, reasons, lease.interrupted_at, ()))
 
     async def _mark(self, path: str, calls: Iterable[CleanupCall]) -> None:
         """Store a marker for each of the calls below a path that has none."""

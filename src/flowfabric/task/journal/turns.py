@@ -7,8 +7,10 @@ In journals of format 3, the ordinals of tool steps span all turns, and only the
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from math import inf
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.journal import FORMAT_4
@@ -42,6 +44,7 @@ class Turns:
         """The time of each call's first entry, which may be a failure or a nested call."""
         self._results: dict[JournalKey, int] = {}
         self._limits: dict[str, list[tuple[int, JournalKey]]] = defaultdict(list)
+        """The steps that end turns, by path. Like the journal's entries, they are ordered by time."""
         self._tools: dict[tuple[str, str, str], list[tuple[int, JournalKey]]] = defaultdict(list)
         """The recorded tool calls by their agent's path, its name, and the prefix of their turn."""
         self._latest: dict[str, tuple[str, JournalKey]] = {}
@@ -132,8 +135,9 @@ class Turns:
             start = self._results.get(latest, inf)
         # Code that depends on the attempt may have left the requests of another agent behind.
         earliest = start + guard.may_diverge()
-        ends = (at for at, one in self._limits.get(path, ()) if at >= earliest and not self._is_reached(one))
-        return start, min(ends, default=inf)
+        limits = self._limits.get(path, [])
+        later = map(limits.__getitem__, range(bisect_left(limits, earliest, key=itemgetter(0)), len(limits)))
+        return start, next((at for at, one in later if not self._is_reached(one)), inf)
 
     def _is_reached(self, journal_key: JournalKey) -> bool:
         return journal_key[1] < self._journal.ordinals.get(journal_key[0], 0)

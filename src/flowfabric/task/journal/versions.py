@@ -15,9 +15,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from bisect import bisect_right
 from collections import defaultdict, deque
 from contextlib import suppress
 from functools import cached_property, partial
+from itertools import accumulate, chain
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import Undecodable
@@ -94,6 +97,7 @@ class JournalGuard:
     def release(self) -> None:
         """Drop the entries, because the run has ended."""
         self._entries, self._sets = (), None
+        self._calls_by_path, self._unreached_calls = {}, []
 
     @property
     def is_other_version(self) -> bool:
@@ -214,44 +218,38 @@ class JournalGuard:
         """Return those of the recorded keys that unchanged code must reach in this run."""
         if not journal_keys or self.may_diverge():
             return []
-        detours = _detours(self._entries)
         return [
             (entry.name, entry.ordinal)
             for entry in self._entries
-            if (entry.name, entry.ordinal) in journal_keys
-            and not any(start <= entry.recorded_at <= end for start, end in detours)
+            if (entry.name, entry.ordinal) in journal_keys and not self._is_in_detour(entry)
         ]
 
     def with_detours(self) -> Iterator[tuple[JournalEntry, bool]]:
         """Yield the entries, each with whether it is a reaction to a failure that may pass."""
-        detours = _detours(self._entries)
         for entry in self._entries:
-            is_detour = any(start <= entry.recorded_at <= end for start, end in detours)
-            yield entry, is_detour or entry.ordinal in self.failed_cleanups.get(entry.name, ())
+            yield (
+                entry,
+                self._is_in_detour(entry) or entry.ordinal in self.failed_cleanups.get(entry.name, ()),
+            )
 
     def has_unreached_since(self, instant: int) -> bool:
         """Return whether the journal has a call that this run has not made yet.
 
         Only calls recorded at or after ``instant`` are considered.
         """
-        return any(
-            entry.recorded_at >= instant
-            and entry.ordinal % WAIT_ORDINAL_STRIDE >= self._ordinals.get(entry.name, 0)
-            for entry in self._entries
-            if role_of(entry) in roles.CALLS
-            and (path := _path_of(entry)) is not None
-            and not roles.is_in_step(path)
-        )
+        calls = self._unreached_calls
+        while calls and self._is_reached(calls[-1]):
+            calls.pop()
+        return bool(calls) and calls[-1].recorded_at >= instant
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
-        for entry in reversed(self._entries):
-            name = entry.full_name or entry.name
-            if not name.startswith(path) or _path_of(entry) != path or role_of(entry) not in roles.CALLS:
-                continue
-            if entry.ordinal % WAIT_ORDINAL_STRIDE < self._ordinals.get(entry.name, 0):
+        if self.may_diverge():
+            return None
+        for entry in reversed(self._calls_by_path.get(path, ())):
+            if self._is_reached(entry):
                 break
-            if name.startswith(path + prefix) and self.expected([(entry.name, entry.ordinal)]):
+            if (entry.full_name or entry.name).startswith(path + prefix) and not self._is_in_detour(entry):
                 return entry.name, entry.ordinal
         return None
 
@@ -308,6 +306,35 @@ class JournalGuard:
                 return journal_key
             recorded.popleft()
         return None
+
+    def _is_reached(self, call: JournalEntry) -> bool:
+        return call.ordinal % WAIT_ORDINAL_STRIDE < self._ordinals.get(call.name, 0)
+
+    def _is_in_detour(self, entry: JournalEntry) -> bool:
+        starts, ends = self._detour_bounds
+        begun = bisect_right(starts, entry.recorded_at)
+        return begun > 0 and entry.recorded_at <= ends[begun - 1]
+
+    @cached_property
+    def _detour_bounds(self) -> tuple[list[int], list[float]]:
+        """The starts of the detours in order, and for each, the latest end of any detour up to it."""
+        detours = sorted(_detours(self._entries))
+        return [start for start, _ in detours], list(accumulate((end for _, end in detours), max))
+
+    @cached_property
+    def _calls_by_path(self) -> dict[str, list[JournalEntry]]:
+        """The recorded calls of each branch, in order."""
+        calls = defaultdict(list)
+        for entry in self._entries:
+            if role_of(entry) in roles.CALLS and (path := _path_of(entry)) is not None:
+                calls[path].append(entry)
+        return calls
+
+    @cached_property
+    def _unreached_calls(self) -> list[JournalEntry]:
+        """The recorded calls outside steps, the latest last. Reached calls are dropped from the end."""
+        branches = (calls for path, calls in self._calls_by_path.items() if not roles.is_in_step(path))
+        return sorted(chain.from_iterable(branches), key=attrgetter("recorded_at"))
 
     @cached_property
     def _begun(self) -> set[JournalKey]:
