@@ -600,11 +600,16 @@ class FlowRun:
         """
         return await journalled(self._sender, ("flow.view", self.flow_id), self._read_view, FlowSnapshot)
 
-    async def _read_view(self, sender: Sender) -> FlowSnapshot:
-        snapshot = await sender.execute(DescribeFlowArgs(flow_id=self.flow_id))
+    async def _read_view(self, sender: Sender, *, with_joins: bool = True) -> FlowSnapshot:
+        snapshot = await sender.execute(DescribeFlowArgs(flow_id=self.flow_id, with_joins=with_joins))
         if snapshot is None:
             raise FlowNotFound(flow_id=self.flow_id)
         return snapshot
+
+    async def _read_progress(self, sender: Sender) -> FlowSnapshot:
+        """Return a snapshot for a waiter. The joins, one for each member, are read only at the flow's end."""
+        view = await self._read_view(sender, with_joins=False)
+        return await self._read_view(sender) if view.public_flow_state in ENDED and view.edge_count else view
 
     async def state(self) -> str:
         """Return the flow's state: ``running``, ``completed``, ``failed`` or ``cancelled``.
@@ -613,7 +618,7 @@ class FlowRun:
         """
 
         async def read(sender: Sender) -> str:
-            return (await self._read_view(sender)).public_flow_state
+            return (await self._read_view(sender, with_joins=False)).public_flow_state
 
         return await journalled(self._sender, ("flow.state", self.flow_id), read, str)
 
@@ -631,25 +636,35 @@ class FlowRun:
     async def _look(self, sender: Sender) -> Ended | Open:
         """Return the flow's outcome if it has ended, or else the member that a waiting handler should watch.
 
-        The end of a flow does not wake a suspended handler, so the handler waits for a member instead. The
-        unfinished member that was added last is chosen, because no other unfinished member can depend on it.
+        The end of a flow does not wake a suspended handler, so the handler waits for a member instead.
         """
-        view = await self._read_view(sender)
+        view = await self._read_progress(sender)
         if view.public_flow_state in ENDED:
             return Ended(view, view.cancelled_at)
-        open_members = await self._members_in(sender, set(PublicState) - RUN_ENDED)
         # The flow can end before its last unfinished member, because cancelling a flow may leave its members
         # running.
-        return Open(open_members[-1].execution_id if open_members else None, may_end_earlier=True)
+        return Open(await self._member_to_watch(sender, view.node_count), may_end_earlier=True)
+
+    async def _member_to_watch(self, sender: Sender, count: int) -> str | None:
+        """Return the id of an unfinished member, chosen so that the handler is seldom woken early."""
+        # No member depends on the one that was added last.
+        for last in (await self._read_members(sender, count - 2 if count > 1 else None)).members[-1:]:
+            if last.public_state not in RUN_ENDED:
+                return last.execution_id
+        open_members = await self._members_in(sender, set(PublicState) - RUN_ENDED)
+        # The middle one halves the rest, whether they end in the order of their addition or in reverse. It
+        # has the state of the last one, so that a cancellation of pending members wakes the handler too.
+        alike = [member for member in open_members if member.public_state is open_members[-1].public_state]
+        return alike[len(alike) // 2].execution_id if alike else None
 
     async def _wait_here(self) -> FlowSnapshot:
         with self._engine().notifier.subscribe(flow_topic(self.flow_id)) as changes:
-            view = await self.view()
+            view = await self._read_progress(self._sender)
             if view.public_flow_state not in ENDED:
                 async with waiting_for_others():
                     while view.public_flow_state not in ENDED:
                         await changes.wait_or_poll(SAFETY_POLL_MS)
-                        view = await self.view()
+                        view = await self._read_progress(self._sender)
             return view
 
     async def result(self, timeout: timedelta | float | None = None) -> dict[str, Any]:

@@ -598,6 +598,8 @@ class DescribeFlowArgs(Command[FlowSnapshot | None]):
     """
 
     flow_id: FlowId
+    with_joins: bool = True
+    """If false, ``edge_groups`` is left empty, and the read costs the same for a flow of any size."""
 
 
 class FlowMemberInfo(Value):

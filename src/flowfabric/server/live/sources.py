@@ -242,7 +242,7 @@ class FlowSource(EventSource):
     async def _poll_once(self) -> list[Message]:
         if self.cursor == FROM_NOW:
             self.cursor = (await self._call.execute(self._command)).next_cursor
-        flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id))
+        flow = await self._call.execute(DescribeFlowArgs(flow_id=self._flow_id, with_joins=False))
         if flow is None:
             raise errors.FlowNotFound(flow_id=self._flow_id)
         page = await super().poll(0)

@@ -283,13 +283,13 @@ def set_flow_tags(work: Work, args: SetFlowTagsArgs) -> SetFlowTagsResult:
 def describe_flow(work: Work, args: DescribeFlowArgs) -> FlowSnapshot | None:
     """Return a snapshot of a flow, or None if the flow does not exist.
 
-    The snapshot includes the joins of the first ``MEMBERS_SHOWN_MAX`` members.
+    With ``with_joins``, the snapshot includes the joins of the first ``MEMBERS_SHOWN_MAX`` members.
     """
     flow = find_flow(work, args.flow_id)
     if flow is None:
         return None
     progress = progress_of(work, flow)
-    members = members_of(work, flow, limit=MEMBERS_SHOWN_MAX)
+    members = members_of(work, flow, limit=MEMBERS_SHOWN_MAX) if args.with_joins else []
     groups = read_graph(work, flow, EdgeGroup, [member.execution_id for member in members])
     return FlowSnapshot(
         flow_id=flow.flow_id,
