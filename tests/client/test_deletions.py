@@ -222,6 +222,23 @@ async def test_every_key_that_has_joined_a_run_is_freed(ff, sim):
         assert not again.duplicate
 
 
+@everywhere
+@pytest.mark.parametrize("way", ["skip", "id", "id of an ended run"])
+async def test_a_key_that_has_joined_a_run_without_a_policy_is_freed(ff, sim, way):
+    run = await ff.submit("echo", "text", lock="one", delay=5)
+    if way == "id of an ended run":
+        await run.result()
+    joining = {"execution_id": run.execution_id} if way.startswith("id") else {"overlap": "skip"}
+    joined = await ff.submit(
+        "echo", "text", lock="one", idempotency_key=MARKER, key_window=math.inf, **joining
+    )
+    assert joined.execution_id == run.execution_id
+    await run.result()
+    assert not (await audit(sim.engine)).violations
+    await run.delete()
+    assert await traces(sim) == []
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("interrupted", ["_free_keys", "_mark_and_finish", "remove_all"])
 async def test_an_interrupted_deletion_is_finished_in_the_background(ff, sim, monkeypatch, interrupted):

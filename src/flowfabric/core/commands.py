@@ -696,6 +696,14 @@ class SubmitOverlappingArgs(Command[Overlapped]):
     """The executions with the submission's lock and kind that were recently found to be unfinished."""
 
 
+class NoteJoinedKeyArgs(Command[bool]):
+    """List an idempotency key under the existing execution that its submission got."""
+
+    namespace: str
+    idempotency_key: str
+    execution_id: ExecutionId
+
+
 class RebindIdempotencyKeyArgs(Command[Settled]):
     """Bind an idempotency key to the execution that its submission got instead of the reserved id."""
 

@@ -428,6 +428,11 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether the execution is listed under its kind. False for executions written by earlier releases."""
     idempotency_key: str = ""
     """The key that the execution was submitted with. It stays here after its reservation has expired."""
+    lists_keys: bool = False
+    """Whether all further keys that are bound to the execution are listed; see ``rules.joined_keys``.
+
+    False once an earlier release has written the record, because it drops this field.
+    """
     inputs_of: str | None = None
     """The id of the flow member whose upstream results this execution reads as its inputs.
 

@@ -23,7 +23,7 @@ from flowfabric.contracts.limits import IDEMPOTENCY_WINDOW_MS, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.coded_payloads import Parts, coded_header, parts_of, wrap_parts
-from flowfabric.core.commands import Overlapped, SubmitOverlappingArgs
+from flowfabric.core.commands import NoteJoinedKeyArgs, Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import OVERLAP, SUPERSEDED_BY, digest
 from flowfabric.core.merges import CLOSED, key_window_ms, options_digest, with_key_window, with_tags
 from flowfabric.core.payload_marks import array_length, joined_arrays
@@ -41,6 +41,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.corrections import submission_of
 from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.joined_keys import note_joined_key
 from flowfabric.core.rules.lanes import find_lane, under_lane
 from flowfabric.core.rules.shared.debounce import (
     EARLIER_RUNS_MAX,
@@ -187,6 +188,7 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
         older = _older_than(work, args, earlier) if policy.action is OverlapAction.CANCEL else ()
         if submission.may_be_awaited and (execution := work.read(Execution, earlier)) is not None:
             _note_submitter(work, submission, execution)
+        _note_key(work, submission, earlier)
         return Overlapped(result=ExecutionDuplicate(execution_id=earlier), to_cancel=older)
     lane = find_lane(work, submission.namespace, submission.lane_id)
     require_open_lane(lane, submission)
@@ -196,6 +198,7 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     for other in others:
         if _is_absorbed(work, submission, other, items):
             _leave_alias(work, submission, other)
+            _note_key(work, submission, other.execution_id)
             _note_submitter(work, submission, other)
             return Overlapped(result=ExecutionDuplicate(execution_id=other.execution_id))
     left = _cancel(work, others, _own_id(submission)) if policy.action is OverlapAction.CANCEL else ()
@@ -205,6 +208,11 @@ def submit_overlapping(work: Work, args: SubmitOverlappingArgs) -> Overlapped:
     state = public_state(under_lane(execution, lane))
     created = ExecutionCreated(execution_id=execution.execution_id, public_state=state)
     return Overlapped(result=created, to_cancel=left)
+
+
+def is_in_lock_partition(args: CreateExecutionArgs, execution_id: str) -> bool:
+    """Return whether an execution is in the partition of a submission's lock, where the rule can write."""
+    return args.lock is not None and partition_of(execution_id) == partition_of(_own_id(args))
 
 
 def _earlier_id(work: Work, args: CreateExecutionArgs) -> str | None:
@@ -229,15 +237,23 @@ def _earlier_id(work: Work, args: CreateExecutionArgs) -> str | None:
 def _leave_alias(work: Work, args: CreateExecutionArgs, execution: Execution) -> None:
     content = request_digest(args) if args.idempotency_key else b""
     remember(work, *_alias(args), execution.execution_id.encode(), IDEMPOTENCY_WINDOW_MS, digest=content)
-    is_local = partition_of(execution.execution_id) == partition_of(_own_id(args))
+    is_local = is_in_lock_partition(args, execution.execution_id)
     if args.idempotency_key and is_local and execution.keyed_until is None:
         work.edit(execution).keyed_until = min(
             work.now + idempotency_window_ms(args.policy), SAFE_INTEGER_MAX
         )
 
 
+def _note_key(work: Work, args: CreateExecutionArgs, execution_id: str) -> None:
+    """List the submission's key in this commit if possible, which saves ``create_once`` a command."""
+    if (key := args.idempotency_key) and is_in_lock_partition(args, execution_id):
+        note_joined_key(
+            work, NoteJoinedKeyArgs(namespace=args.namespace, idempotency_key=key, execution_id=execution_id)
+        )
+
+
 def _note_submitter(work: Work, args: CreateExecutionArgs, execution: Execution) -> None:
-    if partition_of(execution.execution_id) == partition_of(_own_id(args)):
+    if is_in_lock_partition(args, execution.execution_id):
         keep_for_submitter(work, args, execution.execution_id)
 
 
@@ -356,7 +372,7 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
                 f"with other values of {', '.join(args.carried_tags)}. Make them part of the lock's name.",
                 lock=args.lock,
             )
-        is_local = partition_of(other.execution_id) == partition_of(_own_id(args))
+        is_local = is_in_lock_partition(args, other.execution_id)
         if args.idempotency_key and is_local and (keyed := with_key_window(other.overlap or CLOSED, args)):
             work.edit(other).overlap = keyed
         return True

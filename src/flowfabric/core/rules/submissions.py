@@ -250,6 +250,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         tags=args.tags,
         indexed=True,
         kind_indexed=True,
+        lists_keys=True,
         idempotency_key=args.idempotency_key or "",
         deadline_at=deadline_of(now, args),
         submitted_deadline_at=args.execution_deadline_at,

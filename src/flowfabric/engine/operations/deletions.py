@@ -21,8 +21,9 @@ from flowfabric.core.commands import (
     RemoveFlowArgs,
 )
 from flowfabric.core.events import Family
-from flowfabric.core.records import Execution, Flow, flow_identity
+from flowfabric.core.records import Dedup, Execution, Flow, flow_identity, key_for
 from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, in_flow, not_ended, request_mark
+from flowfabric.core.rules.joined_keys import joined_keys_scope
 from flowfabric.core.rules.retention import KEPT, is_child_of
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import (
@@ -36,6 +37,7 @@ from flowfabric.engine.operations.registry import decide_one, operation, unwrap
 from flowfabric.engine.operations.reindex import key_reservation_pages
 from flowfabric.engine.operations.retention import remove_all
 from flowfabric.engine.operations.trees import dependant_pages, readers_of, walk_tree
+from flowfabric.stores.scan import key_pages
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -315,16 +317,17 @@ async def _free_keys(engine: Context, executions: Sequence[Execution], envelope:
     keys = {
         (one.namespace, one.idempotency_key, one.execution_id) for one in executions if one.idempotency_key
     }
-    # An overlap policy can bind further keys to an execution with a lock, and earlier releases did not store
-    # the key in the execution. Only the reservations know about those.
-    doubtful = {
-        one.execution_id
-        for one in executions
-        if one.lock
-        or one.forked_lock
-        or (one.overlap is not None and one.overlap.key_windows)
-        or (one.keyed_until is not None and not one.idempotency_key)
-    }
+    doubtful = set()
+    for execution in filter(_may_have_further_keys, executions):
+        if not execution.lists_keys:
+            doubtful.add(execution.execution_id)
+            continue
+        async for listed in key_pages(
+            engine.store, key_for(Dedup, f"{joined_keys_scope(execution.execution_id)}/")
+        ):
+            for joined in await load_records(engine.store, listed):
+                if isinstance(joined, Dedup):
+                    keys.add((execution.namespace, joined.value.decode(), execution.execution_id))
     if doubtful:
         async for page in key_reservation_pages(engine.store):
             bound = (one for one in page if one.execution_id in doubtful)
@@ -335,3 +338,13 @@ async def _free_keys(engine: Context, executions: Sequence[Execution], envelope:
     ]
     for result in await engine.decide(freeing):
         unwrap(result)
+
+
+def _may_have_further_keys(execution: Execution) -> bool:
+    """Return whether an overlap policy may have bound keys, or an earlier release has not stored the key."""
+    return bool(
+        execution.lock
+        or execution.forked_lock
+        or (execution.overlap is not None and execution.overlap.key_windows)
+        or (execution.keyed_until is not None and not execution.idempotency_key)
+    )

@@ -18,13 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult
-from flowfabric.core.commands import RebindIdempotencyKeyArgs, ReserveIdempotencyKeyArgs
+from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult, ExecutionDuplicate
+from flowfabric.core.commands import NoteJoinedKeyArgs, RebindIdempotencyKeyArgs, ReserveIdempotencyKeyArgs
 from flowfabric.core.filters import key_term
 from flowfabric.core.indexes import TAGGED, index_scope
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.declarations import without_input_check
+from flowfabric.core.rules.overlap import is_in_lock_partition
 from flowfabric.core.rules.submissions import request_digest
 from flowfabric.engine.operations.registry import operation
 
@@ -108,6 +109,17 @@ async def create_once(
     if isinstance(result, Exception):
         raise result
     created: CreateExecutionResult = result
+    if created.execution_id == reserved.execution_id:
+        is_listed = reserved.execution_id != args.execution_id  # by the request that has bound the key
+    else:
+        is_listed = is_in_lock_partition(args, created.execution_id)  # by the overlap rule
+    if isinstance(created, ExecutionDuplicate) and not is_listed:
+        joining = NoteJoinedKeyArgs(
+            namespace=args.namespace,
+            idempotency_key=reserving.idempotency_key,
+            execution_id=created.execution_id,
+        )
+        await engine.execute(joining, namespace=envelope.namespace)
     if created.execution_id != reserved.execution_id:
         # An overlap policy gave the submission another execution.
         rebinding = RebindIdempotencyKeyArgs(

@@ -184,6 +184,7 @@ _VALUES_BY_OPERATION: Final[dict[str, dict[str, Any]]] = {
     },
     "change_quota_key": {"quota_key": "key"},
     "index_key": {"idempotency_key": "key"},
+    "note_joined_key": {"idempotency_key": "key"},
     "append_frame": {"payload": b"frame"},
     "record_spend": {"deltas": {"tokens": 1}},
 }

@@ -9,6 +9,7 @@ from flowfabric.contracts.locks import ListLockQueueArgs, ListLocksArgs, ReadLoc
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.core.commands import (
     FollowLockArgs,
+    NoteJoinedKeyArgs,
     RebindIdempotencyKeyArgs,
     SubmitOverlappingArgs,
     UpdateLockArgs,
@@ -50,6 +51,14 @@ def submit_overlapping(draw: Draw) -> SubmitOverlappingArgs:
     """Apply an overlap policy with an outdated list of open executions."""
     open_ids = tuple(execution.execution_id for execution in draw.executions()[:2])
     return SubmitOverlappingArgs(submission=_overlapping(draw), open_ids=open_ids)
+
+
+@generator(NoteJoinedKeyArgs)
+def note_joined_key(draw: Draw) -> NoteJoinedKeyArgs:
+    """List an idempotency key under a running execution."""
+    return NoteJoinedKeyArgs(
+        namespace=NAMESPACE, idempotency_key="key-1", execution_id=draw.running().execution_id
+    )
 
 
 @generator(RebindIdempotencyKeyArgs)
