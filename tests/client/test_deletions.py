@@ -223,14 +223,15 @@ async def test_every_key_that_has_joined_a_run_is_freed(ff, sim):
 
 
 @everywhere
-@pytest.mark.parametrize("way", ["skip", "id", "id of an ended run"])
+@pytest.mark.parametrize("way", ["skip", "id", "id of an ended run", "id without a lock"])
 async def test_a_key_that_has_joined_a_run_without_a_policy_is_freed(ff, sim, way):
-    run = await ff.submit("echo", "text", lock="one", delay=5)
+    lock = None if way == "id without a lock" else "one"
+    run = await ff.submit("echo", "text", lock=lock, delay=5)
     if way == "id of an ended run":
         await run.result()
     joining = {"execution_id": run.execution_id} if way.startswith("id") else {"overlap": "skip"}
     joined = await ff.submit(
-        "echo", "text", lock="one", idempotency_key=MARKER, key_window=math.inf, **joining
+        "echo", "text", lock=lock, idempotency_key=MARKER, key_window=math.inf, **joining
     )
     assert joined.execution_id == run.execution_id
     await run.result()

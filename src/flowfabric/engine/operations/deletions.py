@@ -317,17 +317,10 @@ async def _free_keys(engine: Context, executions: Sequence[Execution], envelope:
     keys = {
         (one.namespace, one.idempotency_key, one.execution_id) for one in executions if one.idempotency_key
     }
-    doubtful = set()
-    for execution in filter(_may_have_further_keys, executions):
-        if not execution.lists_keys:
-            doubtful.add(execution.execution_id)
-            continue
-        async for listed in key_pages(
-            engine.store, key_for(Dedup, f"{joined_keys_scope(execution.execution_id)}/")
-        ):
-            for joined in await load_records(engine.store, listed):
-                if isinstance(joined, Dedup):
-                    keys.add((execution.namespace, joined.value.decode(), execution.execution_id))
+    for first in range(0, len(executions), REMOVED_AT_ONCE):
+        reads = (_joined_keys(engine, one) for one in executions[first : first + REMOVED_AT_ONCE])
+        keys.update(*await asyncio.gather(*reads))
+    doubtful = {one.execution_id for one in executions if not one.lists_keys and _may_have_further_keys(one)}
     if doubtful:
         async for page in key_reservation_pages(engine.store):
             bound = (one for one in page if one.execution_id in doubtful)
@@ -338,6 +331,17 @@ async def _free_keys(engine: Context, executions: Sequence[Execution], envelope:
     ]
     for result in await engine.decide(freeing):
         unwrap(result)
+
+
+async def _joined_keys(engine: Context, execution: Execution) -> list[tuple[str, str, str]]:
+    """Return each key that is listed under an execution, between its namespace and its id."""
+    prefix = key_for(Dedup, f"{joined_keys_scope(execution.execution_id)}/")
+    return [
+        (execution.namespace, joined.value.decode(), execution.execution_id)
+        async for page in key_pages(engine.store, prefix)
+        for joined in await load_records(engine.store, page)
+        if isinstance(joined, Dedup)
+    ]
 
 
 def _may_have_further_keys(execution: Execution) -> bool:
