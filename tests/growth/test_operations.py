@@ -51,7 +51,7 @@ async def costs_of_wait(shape, waiter, length):
             if shape == "chain":
                 last = flow.add(link, number, after=last)
             else:
-                flow.add(link, number, delay=(length - number) * 10)
+                flow.add(link, number, delay=(number + 1) % length * 200)
         run = await ff.submit_flow(flow)
         with counting() as costs:
             awaited = run if waiter == "client" else await ff.submit(wait, run.flow_id)
@@ -62,7 +62,7 @@ async def costs_of_wait(shape, waiter, length):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("waiter", ["client", "handler"])
-@pytest.mark.parametrize("shape", ["chain", "last member first"])
+@pytest.mark.parametrize("shape", ["chain", "hours long, with a quick last member"])
 async def test_waiting_for_a_flow_costs_the_same_for_each_member(shape, waiter):
     # Both flows are too large to be stored in one record.
     assert growth(await costs_of_wait(shape, waiter, 130), await costs_of_wait(shape, waiter, 390), 3) == {}

@@ -15,7 +15,7 @@ import asyncio
 import copy
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Mapping, MappingView
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, MappingView
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -574,8 +574,10 @@ class FlowRun:
             if (cursor := page.next_cursor) is None:
                 return
 
-    async def _read_members(self, sender: Sender, cursor: int | None) -> ListFlowMembersPage:
-        page = await sender.execute(ListFlowMembersArgs(flow_id=self.flow_id, cursor=cursor, limit=PAGE))
+    async def _read_members(
+        self, sender: Sender, cursor: int | None, limit: int = PAGE
+    ) -> ListFlowMembersPage:
+        page = await sender.execute(ListFlowMembersArgs(flow_id=self.flow_id, cursor=cursor, limit=limit))
         if page is None:
             raise FlowNotFound(flow_id=self.flow_id)
         return page
@@ -585,12 +587,6 @@ class FlowRun:
         if graph is None:
             raise FlowNotFound(flow_id=self.flow_id)
         return graph
-
-    async def _members_in(self, sender: Sender, states: Container[PublicState]) -> list[FlowMemberInfo]:
-        pages = [await self._read_members(sender, None)]
-        while pages[-1].next_cursor is not None:
-            pages.append(await self._read_members(sender, pages[-1].next_cursor))
-        return [member for page in pages for member in page.members if member.public_state in states]
 
     async def view(self) -> FlowSnapshot:
         """Return a snapshot of the flow's current state.
@@ -636,26 +632,27 @@ class FlowRun:
     async def _look(self, sender: Sender) -> Ended | Open:
         """Return the flow's outcome if it has ended, or else the member that a waiting handler should watch.
 
-        The end of a flow does not wake a suspended handler, so the handler waits for a member instead.
+        The end of a flow does not wake a suspended handler, so the handler waits for a member instead. The
+        unfinished member that was added last is chosen, because no other unfinished member can depend on it.
         """
         view = await self._read_progress(sender)
         if view.public_flow_state in ENDED:
             return Ended(view, view.cancelled_at)
         # The flow can end before its last unfinished member, because cancelling a flow may leave its members
         # running.
-        return Open(await self._member_to_watch(sender, view.node_count), may_end_earlier=True)
+        return Open(await self._last_open_member(sender, view.node_count), may_end_earlier=True)
 
-    async def _member_to_watch(self, sender: Sender, count: int) -> str | None:
-        """Return the id of an unfinished member, chosen so that the handler is seldom woken early."""
-        # No member depends on the one that was added last.
-        for last in (await self._read_members(sender, count - 2 if count > 1 else None)).members[-1:]:
-            if last.public_state not in RUN_ENDED:
-                return last.execution_id
-        open_members = await self._members_in(sender, set(PublicState) - RUN_ENDED)
-        # The middle one halves the rest, whether they end in the order of their addition or in reverse. It
-        # has the state of the last one, so that a cancellation of pending members wakes the handler too.
-        alike = [member for member in open_members if member.public_state is open_members[-1].public_state]
-        return alike[len(alike) // 2].execution_id if alike else None
+    async def _last_open_member(self, sender: Sender, count: int) -> str | None:
+        """Return the id of the unfinished member that was added last, reading growing pages from the end."""
+        end, size = count, 1
+        while end:
+            start = max(end - size, 0)
+            page = await self._read_members(sender, start - 1 if start else None, end - start)
+            for member in reversed(page.members):
+                if member.public_state not in RUN_ENDED:
+                    return member.execution_id
+            end, size = start, min(size * 4, PAGE)
+        return None
 
     async def _wait_here(self) -> FlowSnapshot:
         with self._engine().notifier.subscribe(flow_topic(self.flow_id)) as changes:

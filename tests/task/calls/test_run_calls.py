@@ -760,3 +760,26 @@ async def test_results_that_would_reach_other_inputs_hold_the_handler_back(ff, s
     items[:] = [5, 6]  # other inputs alone prove nothing
     await run.result()
     assert done == {1: 1, 2: 1}
+
+
+async def test_a_waiter_notices_at_once_that_the_pending_members_of_a_flow_are_cancelled(ff, sim):
+    @ff.handler
+    async def link(task: Task, seconds: int) -> None:
+        await task.sleep(seconds)
+
+    @ff.handler
+    async def wait(task: Task, flow_id: str) -> str:
+        return (await ff.flow_run(flow_id).wait()).public_flow_state
+
+    flow, last = ff.flow("chain"), ()
+    for seconds in (10, 10, 86_400, 10):
+        last = flow.add(link, seconds, after=last)
+    for _ in range(4):
+        flow.add(link, 1)
+    flow_run = await ff.submit_flow(flow)
+    waiter = await ff.submit(wait, flow_run.flow_id, delay=5)
+    await sim.advance(60)
+    await flow_run.cancel(policy="cancel_pending")
+    cancelled_at = sim.now
+    assert await waiter.result() == "cancelled"
+    assert (sim.now - cancelled_at).total_seconds() < 60
