@@ -14,8 +14,8 @@ from flowfabric.testing import Simulation, StoreAround
 PACKAGE = f"{Path(flowfabric.__file__).parent}/"
 UNCOUNTED = f"{PACKAGE}testing/", f"{PACKAGE}reruns/hooks.py"
 """The simulation polls by the real clock, through the hooks of the event loop."""
-POLLING = "task/calls/rollback.py:_replay"
-"""A rollback polls its handler by the real clock too. Nothing that this function calls is counted."""
+POLLING = "task/calls/rollback.py:_replay", "testing/simulation/runner.py:Simulation._until_idle"
+"""These inspect handlers by the real clock, so nothing that they call is counted."""
 NOISE = 600
 
 
@@ -57,7 +57,7 @@ def counting():
             costs[label] += 1
             return count
 
-        if label == POLLING:
+        if label in POLLING:
             return poll
         return count if path.startswith(PACKAGE) and not path.startswith(UNCOUNTED) else None
 
