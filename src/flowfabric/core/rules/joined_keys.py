@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     reads=lambda args: (execution_subject(args), key_for(Dedup, "/".join(_place(args)))),
 )
 def note_joined_key(work: Work, args: NoteJoinedKeyArgs) -> bool:
-    """List a key under an execution, unless it is its own key. Return whether a record was added."""
+    """List a key under an execution, unless it is its own key. Return whether the execution exists."""
     work.require_namespace(args.namespace)
     execution = work.read(Execution, args.execution_id)
     if execution is None or execution.namespace != args.namespace or execution.removing_since is not None:
         return False
     if execution.idempotency_key == args.idempotency_key or recall(work, *_place(args)) is not None:
-        return False
-    if is_terminal(execution):
+        return True
+    if not is_terminal(execution):
+        remember(work, *_place(args), args.idempotency_key.encode(), None)
+    elif execution.lists_keys:
         # Retention may have listed the execution's records already, and would leave a new one behind.
         work.edit(execution).lists_keys = False
-        return False
-    remember(work, *_place(args), args.idempotency_key.encode(), None)
     return True
 
 
