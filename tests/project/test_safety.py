@@ -115,6 +115,9 @@ def test_no_fault_is_swallowed_on_the_way_to_a_client() -> None:
 
 OUR_NAMES = {
     "BACKUP_MARK",
+    "BY_KEY['ff_execution']",
+    "BY_KEY['large_record']",
+    "BY_KEY[table]",
     "ELIGIBLE",
     "_OF_OTHERS",
     "_ALL_KEYS",
@@ -147,6 +150,7 @@ OUR_NAMES = {
     "place",
     "placeholders",
     "quoted(settings.schema)",
+    "reads",
     "row",
     "times",
     "rows",
