@@ -34,6 +34,7 @@ MOVED: Final = {
     "flowfabric.server.access": "flowfabric.server.auth",
     "flowfabric.submissions": "flowfabric.client.submissions",
     "flowfabric.task.children": "flowfabric.task.calls.children",  # for `FailedChildren`
+    "flowfabric.task.journal.exceptions": "flowfabric.task.stored_errors.exceptions",  # for `RemoteTraceback`
     "flowfabric.task.signals": "flowfabric.task.journal.signals",  # for `SignalTimeout`
     "flowfabric.testing.bed": "flowfabric.testing.harness",
     "flowfabric.timing": "flowfabric.client.cron",

@@ -26,7 +26,7 @@ from flowfabric.engine.blob_sweeps import Swept, sweep
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import CodecUnavailable, IdempotencyConflict, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
-from flowfabric.task.journal.fingerprints import digest_of, fingerprint_of_inputs
+from flowfabric.task.matching.fingerprints import digest_of, fingerprint_of_inputs
 from flowfabric.testing import simulate
 from flowfabric.testing.dump import dump
 from tests.app.clients import explain, stranger

@@ -13,7 +13,7 @@ from flowfabric import Fatal, Retry, SignalTimeout
 from flowfabric._moved import MOVED
 from flowfabric.reruns.branches import ExitInBranch
 from flowfabric.task.calls.children import FailedChildren
-from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
+from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
 IMPORTABLE = [old for old in MOVED if not old.startswith("flowfabric.branching.")]
 

@@ -20,12 +20,12 @@ from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, beside_paid_calls, has_counted
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import StepFailure, error_of
 from flowfabric.task.journal.failures import ReturnedFailures
-from flowfabric.task.journal.fingerprints import digest_of, set_purpose
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
-from flowfabric.task.journal.turns import Turns
-from flowfabric.task.journal.variants import Nature, Traits, Variant, Variants
+from flowfabric.task.matching.fingerprints import digest_of, set_purpose
+from flowfabric.task.matching.turns import Turns
+from flowfabric.task.matching.variants import Nature, Traits, Variant, Variants
+from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping

@@ -35,9 +35,15 @@ from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.contexts import isolated_context
 from flowfabric.reruns.threads import run_in_thread
-from flowfabric.task.journal.exceptions import RemoteTraceback, StepFailure, error_of, failure_of, summary
 from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.process_setup import process_preparations
+from flowfabric.task.stored_errors.exceptions import (
+    RemoteTraceback,
+    StepFailure,
+    error_of,
+    failure_of,
+    summary,
+)
 from flowfabric.util import django_support
 from flowfabric.util.forks import STOP_SIGNALS, close_in_children, default_signals_in_children
 

@@ -20,13 +20,13 @@ from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.reruns.threads import CallingThread
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
-from flowfabric.task.journal.bound_values import Sources
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
+from flowfabric.task.matching.bound_values import Sources
 from flowfabric.task.state import RunState
 
 if TYPE_CHECKING:

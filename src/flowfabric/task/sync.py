@@ -18,8 +18,8 @@ from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.groups import in_order, is_handler, map_items
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import call_of, run_step
-from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
+from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import SyncReservation
 from flowfabric.util.arguments import require_one_input
 

@@ -48,9 +48,9 @@ from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.calls.waitpoints import DEFAULT_EXPIRY, create_waitpoint
-from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import step_options
+from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import Reservation
 from flowfabric.util.arguments import require_one_input
 

@@ -11,7 +11,7 @@ import pytest
 from flowfabric import SyncTask, Task
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.integrations.http_steps.identities import traits_of
-from flowfabric.task.journal import variants
+from flowfabric.task.matching import variants
 from tests.integrations.sdks.mocks import KEY, Site, completion
 
 pytestmark = pytest.mark.exhaustive

@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric import SyncTask, Task
 from tests.simulations import everywhere
-from tests.task.journal.failing_steps import failing
+from tests.task.matching.failing_steps import failing
 
 pytestmark = pytest.mark.slow
 

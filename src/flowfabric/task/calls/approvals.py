@@ -42,8 +42,6 @@ from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import Invoke, run_step
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.failed_cleanups import Repetition
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
     SignalTimeout,
@@ -51,6 +49,8 @@ from flowfabric.task.journal.signals import (
     unreadable_signal,
 )
 from flowfabric.task.journal.waits import Wait, enclosing_groups
+from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context
 

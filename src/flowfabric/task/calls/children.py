@@ -33,11 +33,11 @@ from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import current_lineage, current_members, is_inside_step
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import StepFailure
-from flowfabric.task.journal.fingerprints import fingerprint_of_inputs, is_reordered
 from flowfabric.task.journal.reserved_blocks import open_block_ids
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.journal.waits import Wait
+from flowfabric.task.matching.fingerprints import fingerprint_of_inputs, is_reordered
+from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util.arguments import refusal
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from flowfabric.contracts.runs import RunView
     from flowfabric.handlers import Handler, Target
     from flowfabric.task.calls.deadlines import Deadline
-    from flowfabric.task.journal.corrections import Correction
     from flowfabric.task.journal.journal import JournalCall
+    from flowfabric.task.matching.corrections import Correction
     from flowfabric.task.runtime import Runtime
 
 _EFFECTS: Final = frozenset({Role.STEP, Role.CHILDREN, Role.SUBMISSION})

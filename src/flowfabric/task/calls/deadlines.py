@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import StepFailure, failure_of
+from flowfabric.task.stored_errors.exceptions import StepFailure, failure_of
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.journal import JournalCall

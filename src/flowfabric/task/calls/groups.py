@@ -31,10 +31,10 @@ from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.steps import Invoke, run_step
 from flowfabric.task.journal.entries import attachment_key, label_of
-from flowfabric.task.journal.exceptions import StepFailure
-from flowfabric.task.journal.failed_cleanups import Repetition
 from flowfabric.task.journal.failures import Failure
-from flowfabric.task.journal.fingerprints import fingerprint_of_branches, fingerprint_of_step
+from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.matching.fingerprints import fingerprint_of_branches, fingerprint_of_step
+from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util import arguments
 from flowfabric.util.blocks import transparent_context
 

@@ -16,8 +16,8 @@ from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.merge_patch import patch_document
 from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.journal.failed_cleanups import Repetition
-from flowfabric.task.journal.fingerprints import digest_of
+from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ from flowfabric.codec import Unencodable
 from flowfabric.core.roles import Role
 from flowfabric.task.calls.reservations import Amounts, ReserveBlock, largest
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import summary
 from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
+from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:

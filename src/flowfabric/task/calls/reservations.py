@@ -34,11 +34,11 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step
 from flowfabric.task.journal.entries import attachment_key, label_of
-from flowfabric.task.journal.failed_cleanups import Repetition
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations, open_block_ids
 from flowfabric.task.journal.step_values import step_bytes
 from flowfabric.task.leases.lease import Phase
+from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import amounts as checked_amounts
 from flowfabric.util.arguments import refusal, require
 

@@ -31,12 +31,12 @@ from flowfabric.reruns.branches import begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.steps import require_recordable, run_step
-from flowfabric.task.journal.bound_values import bound_digest
 from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import summary
-from flowfabric.task.journal.fingerprints import fingerprint_of_step
 from flowfabric.task.leases.lease import Phase
+from flowfabric.task.matching.bound_values import bound_digest
+from flowfabric.task.matching.fingerprints import fingerprint_of_step
+from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:

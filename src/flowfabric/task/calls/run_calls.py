@@ -39,8 +39,8 @@ from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.unwinding import is_ending
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.waits import Wait
+from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

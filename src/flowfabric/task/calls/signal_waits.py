@@ -42,8 +42,6 @@ from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.failed_cleanups import Repetition
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
     SignalTimeout,
@@ -56,6 +54,8 @@ from flowfabric.task.journal.signals import (
     unreadable_signal,
 )
 from flowfabric.task.journal.waits import Wait
+from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.roles import Role
-from flowfabric.task.journal.failed_cleanups import Repetition
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.waits import Wait
+from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime

@@ -36,14 +36,14 @@ from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.threads import run_branch_in_thread
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.exceptions import summary
 from flowfabric.task.journal.failures import is_out_of_budget, leaves
-from flowfabric.task.journal.fingerprints import fingerprint_of
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
+from flowfabric.task.matching.fingerprints import fingerprint_of
+from flowfabric.task.stored_errors.exceptions import summary
 
 if TYPE_CHECKING:
     from types import FrameType

@@ -30,9 +30,9 @@ from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.reservations import current_step, exceeded
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.runtime import Runtime
 
 R = TypeVar("R")

@@ -10,8 +10,8 @@ from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.core.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
-from flowfabric.task.journal.fingerprints import digest_of
 from flowfabric.task.journal.signals import PublishedWaitpoint
+from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime

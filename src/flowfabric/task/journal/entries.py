@@ -16,9 +16,9 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
-from flowfabric.task.journal.received_sets import ReceivedSets
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
+from flowfabric.task.matching.received_sets import ReceivedSets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

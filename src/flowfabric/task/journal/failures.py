@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.calls import Timer
-    from flowfabric.task.journal.exceptions import StepFailure
+    from flowfabric.task.stored_errors.exceptions import StepFailure
 
 Cleanup = Callable[[], Awaitable[None]]
 

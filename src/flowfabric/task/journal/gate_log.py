@@ -11,9 +11,9 @@ from flowfabric.core.order import Event, Splice, decode_splice, encode_splice
 from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
 from flowfabric.reruns.order import Change, Order
 from flowfabric.task.journal.entries import Entries, attachment_key
-from flowfabric.task.journal.exceptions import StepFailure
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
-from flowfabric.task.journal.fingerprints import digest_of
+from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.stored_errors.exceptions import StepFailure
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -35,14 +35,17 @@ from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, 
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.unwinding import note_interrupt
-from flowfabric.task.journal.carried_values import Carried, carried_by
 from flowfabric.task.journal.compensations import Compensations, park
-from flowfabric.task.journal.corrections import Correction
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
-from flowfabric.task.journal.exceptions import StepFailure, error_of, failure_of
-from flowfabric.task.journal.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups, Repetition
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
-from flowfabric.task.journal.fingerprints import (
+from flowfabric.task.journal.gate_log import GateLog
+from flowfabric.task.journal.reserved_blocks import reservations_around
+from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
+from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.matching.carried_values import Carried, carried_by
+from flowfabric.task.matching.corrections import Correction
+from flowfabric.task.matching.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups, Repetition
+from flowfabric.task.matching.fingerprints import (
     function_digest,
     has_plain_arguments,
     hidden_objects,
@@ -50,22 +53,19 @@ from flowfabric.task.journal.fingerprints import (
     value_digest,
     values_of,
 )
-from flowfabric.task.journal.gate_log import GateLog
-from flowfabric.task.journal.reactions import MadeCall, call_site, reactions
-from flowfabric.task.journal.reserved_blocks import reservations_around
-from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
-from flowfabric.task.journal.versions import JournalGuard
-from flowfabric.task.leases.lease import Phase, Stop
+from flowfabric.task.matching.reactions import MadeCall, call_site, reactions
+from flowfabric.task.matching.versions import JournalGuard
+from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
-    from flowfabric.task.journal.bound_values import Sources
     from flowfabric.task.journal.deployment import Deployment
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
+    from flowfabric.task.matching.bound_values import Sources
 
 
 class Journal(Entries):

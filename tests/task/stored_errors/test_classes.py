@@ -13,11 +13,11 @@ from botocore.exceptions import ClientError
 from pydantic_ai.exceptions import ModelHTTPError, ModelRateLimitError
 
 from flowfabric import errors
-from flowfabric.task.journal.exceptions import StepFailure, failure_of
 from flowfabric.task.journal.step_values import step_bytes
-from flowfabric.task.journal.stored_errors.records import StoredClass, StoredObject, tagged
+from flowfabric.task.stored_errors.exceptions import StepFailure, failure_of
+from flowfabric.task.stored_errors.records import StoredClass, StoredObject, tagged
 from tests.project.tree import ROOT
-from tests.task.journal.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
+from tests.task.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
 
 pytestmark = pytest.mark.library
 
@@ -161,7 +161,7 @@ def test_a_generated_class_is_that_of_the_new_client():
 
 NEW_PROCESS = """
 import sys
-from tests.task.journal.stored_errors.journal import loaded
+from tests.task.stored_errors.journal import loaded
 import botocore.session
 
 def client():

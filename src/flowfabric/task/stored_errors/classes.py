@@ -15,10 +15,10 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric._moved import MOVED
-from flowfabric.task.journal.stored_errors import imports
-from flowfabric.task.journal.stored_errors.placeholders import HoldBack, NotStored
-from flowfabric.task.journal.stored_errors.records import ClassName, StoredClass
-from flowfabric.task.journal.stored_errors.stand_ins import adopt_future_classes, described_by, stand_in
+from flowfabric.task.stored_errors import imports
+from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored
+from flowfabric.task.stored_errors.records import ClassName, StoredClass
+from flowfabric.task.stored_errors.stand_ins import adopt_future_classes, described_by, stand_in
 from flowfabric.util.redaction import Redactor, is_secret_name
 
 if TYPE_CHECKING:

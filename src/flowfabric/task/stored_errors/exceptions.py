@@ -1,11 +1,10 @@
 """Storing an exception in the journal, and rebuilding it in a re-run.
 
 A rebuilt exception has the original's class, arguments, attributes and cause, but no credentials. If an
-exception cannot be rebuilt, the execution is held back until its code changes. The implementation is in
-``stored_errors``.
+exception cannot be rebuilt, the execution is held back until its code changes.
 """
 
-# ruff: noqa: PLC0415 - `stored_errors` is loaded at the first failure, to keep imports fast
+# ruff: noqa: PLC0415 - the rest of the package is loaded at the first failure, to keep imports fast
 
 from __future__ import annotations
 
@@ -15,8 +14,8 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX, NAME_CHARS_MAX
-from flowfabric.task.journal.stored_errors.placeholders import HoldBack, NotStored, inspecting
-from flowfabric.task.journal.stored_errors.records import StoredClass, StoredObject, printable
+from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, inspecting
+from flowfabric.task.stored_errors.records import StoredClass, StoredObject, printable
 from flowfabric.util.redaction import Redactor, mask
 
 SUMMARY_CHARS_MAX: Final = 1_000
@@ -67,7 +66,7 @@ def failure_of(error: BaseException) -> StepFailure:
 
     Call this before the handler sees the exception, since the handler may change it or consume its response.
     """
-    from flowfabric.task.journal.stored_errors.writer import Writer
+    from flowfabric.task.stored_errors.writer import Writer
 
     with inspecting(), suppress(Exception):
         # A re-run may need the answer link in an exception that it catches. The journal holds the waitpoint's
@@ -109,7 +108,7 @@ def error_of(failure: StepFailure, function: Any, hold_back: HoldBack) -> BaseEx
         hold_back: the function that holds the execution back. It is called immediately if the exception
             cannot be rebuilt, or later if the handler uses an attribute that was not stored.
     """
-    from flowfabric.task.journal.stored_errors.reader import Reader
+    from flowfabric.task.stored_errors.reader import Reader
 
     try:
         with inspecting():
@@ -134,8 +133,8 @@ def _error_of_old_format(failure: StepFailure, function: Any, hold_back: HoldBac
     The exception's constructor is called, because the old format has no other way to restore fields that are
     implemented in C.
     """
-    from flowfabric.task.journal.stored_errors.classes import ClassFinder
-    from flowfabric.task.journal.stored_errors.instances import allocate
+    from flowfabric.task.stored_errors.classes import ClassFinder
+    from flowfabric.task.stored_errors.instances import allocate
 
     mro = tuple(
         (module, name, "generated" if "<locals>" in name else "name") for module, name in failure.classes

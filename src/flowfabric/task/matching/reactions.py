@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from flowfabric.core.roles import JournalKey, split
-from flowfabric.task.journal.failed_cleanups import CleanupCall, Place
-from flowfabric.task.journal.fingerprints import digest_of
+from flowfabric.task.matching.failed_cleanups import CleanupCall, Place
+from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.task.journal.stored_errors import instances
-from flowfabric.task.journal.stored_errors.adapters import adapter_for
-from flowfabric.task.journal.stored_errors.classes import ClassFinder
-from flowfabric.task.journal.stored_errors.imports import package_of
-from flowfabric.task.journal.stored_errors.lazy_texts import LAZY_TEXT, build_lazy_text
-from flowfabric.task.journal.stored_errors.placeholders import (
+from flowfabric.task.stored_errors import instances
+from flowfabric.task.stored_errors.adapters import adapter_for
+from flowfabric.task.stored_errors.classes import ClassFinder
+from flowfabric.task.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.lazy_texts import LAZY_TEXT, build_lazy_text
+from flowfabric.task.stored_errors.placeholders import (
     HoldBack,
     MappingPlaceholder,
     NotStored,
     Placeholder,
     Snapshot,
 )
-from flowfabric.task.journal.stored_errors.records import TAG, StoredClass, StoredObject, printable
-from flowfabric.task.journal.stored_errors.scalars import SCALAR_READERS
-from flowfabric.task.journal.stored_errors.stand_ins import with_fixed_text, without_attributes
+from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable
+from flowfabric.task.stored_errors.scalars import SCALAR_READERS
+from flowfabric.task.stored_errors.stand_ins import with_fixed_text, without_attributes
 from flowfabric.util.redaction import MASK
 
 if TYPE_CHECKING:

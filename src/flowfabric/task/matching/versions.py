@@ -29,9 +29,9 @@ from flowfabric.core.roles import Role, role_of
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import label_of
-from flowfabric.task.journal.fingerprints import digest_of, fingerprinted_values
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
+from flowfabric.task.matching.fingerprints import digest_of, fingerprinted_values
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.gate import Gate
-    from flowfabric.task.journal.corrections import Correction
     from flowfabric.task.journal.entries import Entries
+    from flowfabric.task.matching.corrections import Correction
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -21,19 +21,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX, SAFE_INTEGER_MAX, TEXT_CHARS_MAX
-from flowfabric.task.journal.stored_errors import instances
-from flowfabric.task.journal.stored_errors.adapters import (
+from flowfabric.task.stored_errors import instances
+from flowfabric.task.stored_errors.adapters import (
     Withheld,
     adapter_for,
     simplified,
     without_request_data,
 )
-from flowfabric.task.journal.stored_errors.classes import describe
-from flowfabric.task.journal.stored_errors.imports import package_of
-from flowfabric.task.journal.stored_errors.lazy_texts import LAZY_TEXT, is_lazy, lazy_call
-from flowfabric.task.journal.stored_errors.placeholders import snapshot_of
-from flowfabric.task.journal.stored_errors.records import TAG, StoredClass, StoredObject, printable, tagged
-from flowfabric.task.journal.stored_errors.scalars import SCALARS
+from flowfabric.task.stored_errors.classes import describe
+from flowfabric.task.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.lazy_texts import LAZY_TEXT, is_lazy, lazy_call
+from flowfabric.task.stored_errors.placeholders import snapshot_of
+from flowfabric.task.stored_errors.records import TAG, StoredClass, StoredObject, printable, tagged
+from flowfabric.task.stored_errors.scalars import SCALARS
 from flowfabric.util.redaction import MASK, Redactor
 
 if TYPE_CHECKING:

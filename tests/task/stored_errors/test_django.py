@@ -13,7 +13,7 @@ from django.utils.safestring import mark_safe
 from django.utils.text import capfirst, format_lazy
 
 from tests.integrations.django_project import configure
-from tests.task.journal.stored_errors.journal import raised_by, rebuilt, stored
+from tests.task.stored_errors.journal import raised_by, rebuilt, stored
 
 pytestmark = pytest.mark.server
 

@@ -6,7 +6,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
 from flowfabric import Task
-from tests.task.journal.failing_steps import failing
+from tests.task.matching.failing_steps import failing
 
 pytestmark = pytest.mark.library
 

@@ -23,8 +23,8 @@ import yaml
 from pydantic_core import PydanticCustomError
 from starlette.exceptions import HTTPException
 
-from flowfabric.task.journal.exceptions import failure_of
-from tests.task.journal.stored_errors.journal import HeldBack, raised_by, rebuilt, stored
+from flowfabric.task.stored_errors.exceptions import failure_of
+from tests.task.stored_errors.journal import HeldBack, raised_by, rebuilt, stored
 
 pytestmark = pytest.mark.library
 

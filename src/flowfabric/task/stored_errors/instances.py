@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.task.journal.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.imports import package_of
 
 BUILTIN_BASES: Final = (OrderedDict, dict, list, tuple, set, frozenset, deque, str, bytes, int, float)
 """The built-in types whose subclasses hold items or a value, in addition to their attributes."""

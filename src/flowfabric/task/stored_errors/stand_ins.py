@@ -9,12 +9,12 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.task.journal.stored_errors.placeholders import HoldBack, NotStored, refuse
+from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored, refuse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from flowfabric.task.journal.stored_errors.records import StoredClass
+    from flowfabric.task.stored_errors.records import StoredClass
 
 _DESCRIPTION: Final = "_flowfabric_stored_class"
 _ADOPTING: Final = "_flowfabric_stand_ins"

@@ -10,10 +10,10 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from flowfabric.task.journal.stored_errors.imports import package_of
-from flowfabric.task.journal.stored_errors.instances import allocate, attributes_of, set_attributes
-from flowfabric.task.journal.stored_errors.lazy_texts import evaluated, is_lazy
-from flowfabric.task.journal.stored_errors.placeholders import NotStored, snapshot_of
+from flowfabric.task.stored_errors.imports import package_of
+from flowfabric.task.stored_errors.instances import allocate, attributes_of, set_attributes
+from flowfabric.task.stored_errors.lazy_texts import evaluated, is_lazy
+from flowfabric.task.stored_errors.placeholders import NotStored, snapshot_of
 from flowfabric.util.redaction import MASK, Redactor
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ import logging
 import traceback
 from types import SimpleNamespace
 
-from flowfabric.task.journal.exceptions import FAILURE_BYTES_MAX, StepFailure, error_of, failure_of
 from flowfabric.task.journal.step_values import step_bytes, step_value
+from flowfabric.task.stored_errors.exceptions import FAILURE_BYTES_MAX, StepFailure, error_of, failure_of
 
 
 class HeldBack(BaseException):

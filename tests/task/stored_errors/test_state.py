@@ -32,9 +32,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flowfabric import Fatal, Retry, SignalTimeout, errors
-from flowfabric.task.journal.exceptions import StepFailure, failure_of
 from flowfabric.task.journal.step_values import step_bytes
-from tests.task.journal.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
+from flowfabric.task.stored_errors.exceptions import StepFailure, failure_of
+from tests.task.stored_errors.journal import HeldBack, loaded, raised_by, rebuilt, stored
 
 
 class Colour(enum.Enum):

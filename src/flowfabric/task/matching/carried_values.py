@@ -18,18 +18,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.codec.json_form import fields_of
-from flowfabric.task.journal.bound_values import (
+from flowfabric.task.matching.bound_values import (
     SCALARS,
     attributes_of,
     closure_of,
     closure_paths,
     follow,
 )
-from flowfabric.task.journal.fingerprints import digest_of, value_digest
+from flowfabric.task.matching.fingerprints import digest_of, value_digest
 from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
-    from flowfabric.task.journal.bound_values import Sources
+    from flowfabric.task.matching.bound_values import Sources
 
 _COLLECTIONS: Final = (list, tuple, dict, set, frozenset, deque)
 _WRITES: Final = frozenset({"append", "appendleft", "extend", "add", "update", "discard", "remove", "clear"})

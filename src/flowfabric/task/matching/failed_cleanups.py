@@ -32,10 +32,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric.core.roles import JournalKey, Role, shown_parts, split
-from flowfabric.task.journal.carried_values import Carried
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.fingerprints import value_digest
 from flowfabric.task.journal.step_values import NO_RESULT
+from flowfabric.task.matching.carried_values import Carried
+from flowfabric.task.matching.fingerprints import value_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -13,7 +13,7 @@ from flowfabric.codec import Encrypt
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.core.roles import Role
 from flowfabric.testing import simulate
-from tests.task.journal.failing_steps import SHAPES, after_except, failing, in_except
+from tests.task.matching.failing_steps import SHAPES, after_except, failing, in_except
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task
 from tests.simulations import everywhere
-from tests.task.journal.failing_steps import SHAPES, failing
+from tests.task.matching.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from flowfabric.task.journal.stored_errors.records import StoredClass
+    from flowfabric.task.stored_errors.records import StoredClass
 
 HoldBack: TypeAlias = Callable[[str], NoReturn]
 

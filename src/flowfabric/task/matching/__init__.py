@@ -1,0 +1,1 @@
+"""Everything that compares a handler's code with its journal."""
