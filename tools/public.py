@@ -115,6 +115,7 @@ JOURNALS_ONLY = {
     "flowfabric.handlers.branches",
     "flowfabric.handlers.interrupts",
     "flowfabric.task.children",
+    "flowfabric.task.journal.exceptions",
     "flowfabric.task.signals",
 }
 """Old paths that resolve in stored journals, but cannot be imported."""

@@ -89,7 +89,7 @@ class Integration:
 
     def turns(self, is_limit: Callable[[str], bool], is_tool: Callable[[str], bool]) -> Turns:
         """Return the checker that keeps an agent's tool calls in their turns."""
-        return self.shared(Turns, self._runtime.journal, is_limit, is_tool)
+        return self.shared(Turns, self._runtime.journal, self._runtime.matcher.guard, is_limit, is_tool)
 
     def shared(self, cls: type[T], *arguments: Any) -> T:
         """Return this run's instance of a class, which is built with the arguments on first use."""
@@ -242,7 +242,7 @@ class LibraryStep:
         """Return whether an earlier run has made another call here, whose name has a prefix."""
         journal = self._journal
         is_new = self._is_checked and not journal.count(self._key, Role.FAILURE)
-        return is_new and journal.guard.next_unreached(self._branch.path, prefix) is not None
+        return is_new and self._runtime.matcher.guard.next_unreached(self._branch.path, prefix) is not None
 
     def pass_failure_on(self, raised: BaseException | None = None) -> None:
         """State that the step's failure, if any, now reaches the library, which may raise its own exception.

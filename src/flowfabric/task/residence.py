@@ -108,6 +108,5 @@ def release_journal(runtime: Runtime) -> None:
     A run has reference cycles. After a long life it is in the garbage collector's oldest generation, which is
     collected by the number of new objects, however many bytes they hold.
     """
-    journal = runtime.journal
-    journal.release_entries()
-    journal.guard.release()
+    runtime.journal.release_entries()
+    runtime.matcher.release()

@@ -7,7 +7,7 @@ import inspect
 import threading
 import uuid
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from flowfabric import errors
 from flowfabric.contracts.executions import DelayExecutionArgs
@@ -27,6 +27,7 @@ from flowfabric.task.journal.waits import Wait, Waits
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
 from flowfabric.task.matching.bound_values import Sources
+from flowfabric.task.matching.matcher import Matcher
 from flowfabric.task.state import RunState
 
 if TYPE_CHECKING:
@@ -131,9 +132,14 @@ class Runtime:
     def journal(self) -> Journal:
         """The journal. Building it opens the handler's gate, so the first asyncio timer builds it too."""
         entries, self._entries = self._entries, ()
-        return Journal(
-            self.leased, entries, self.run, self.root, self._deployment, sources=self._current_sources
-        )
+        journal = Journal(self.leased, entries, self.run, self.root, self._deployment)
+        self.__dict__["matcher"] = Matcher(journal, entries, self._current_sources)
+        return journal
+
+    @Part
+    def matcher(self) -> Matcher:
+        """The comparison of the handler's calls with the journal, which is built with it."""
+        return cast("Matcher", self.journal.checks)
 
     @Part
     def waits(self) -> Waits:
@@ -209,7 +215,7 @@ class Runtime:
         if not is_inside_step():
             self.has_read_lease |= of_lease
             if of_run:
-                self.journal.guard.has_read_run_state = True
+                self.journal.has_read_run_state = True
 
     async def begin(self, *, is_wait: bool = False) -> None:
         """Wait until the current call may start; see ``Journal.begin``.

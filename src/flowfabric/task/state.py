@@ -82,7 +82,7 @@ class RunState:
             value = None if data is None else decode_accepted(data, encoding, state_type)
         except Undecodable as error:
             leased.hold_back(f"the state of the lock {lock!r} does not fit its type: {error}")
-        self._journal.note_received(value, state_type)
+        self._journal.checks.note_received(value, state_type)
         return (
             as_recorded(value, data, state_type, only_computed=True) if data and encoding == JSON else value
         )

@@ -218,7 +218,7 @@ class Invocation:
                     await self.leased.load_fingerprint_key()
                 runtime.arguments, runtime.dependencies = kept, self._provided
                 for name, value in () if is_new else kept.items():
-                    runtime.journal.note_received(value, handler.parameters.known_type_of(name))
+                    runtime.matcher.note_received(value, handler.parameters.known_type_of(name))
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:
@@ -237,7 +237,7 @@ class Invocation:
             run.run_calls = None
         if runtime.has("journal"):
             await runtime.journal.end_run()
-            self._unreached_steps = printable(runtime.journal.guard.unreached_steps())
+            self._unreached_steps = printable(runtime.matcher.unreached_steps())
             if runtime.has("state"):
                 self._new_state, self._state_set_after = runtime.state.new, runtime.state.set_after
         return value

@@ -41,6 +41,7 @@ from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
 from flowfabric.task.calls.steps import Invoke, run_step
 from flowfabric.task.decoded import keep_payload
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
@@ -49,7 +50,6 @@ from flowfabric.task.journal.signals import (
     unreadable_signal,
 )
 from flowfabric.task.journal.waits import Wait, enclosing_groups
-from flowfabric.task.matching.failed_cleanups import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context

@@ -317,9 +317,7 @@ class Group:
             self._runtime.leased.hold_back(
                 f"the result of the child {self._kind!r} does not fit its type: {error}"
             )
-        self._runtime.journal.note_received(result, self.result_type)
-        if (cleanups := self._runtime.journal.cleanups) is not None:
-            cleanups.note_values(self.journal_key, [result])
+        self._runtime.matcher.note_received(result, self.result_type, self.journal_key)
         return result
 
     async def stored_failures(self, call: JournalCall) -> FailedChildren | None:
@@ -388,11 +386,9 @@ class Group:
                 f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
                 "or take them from the handler's input or from a step's result"
             )
-        journal.guard.compare(
-            self.journal_key, recorded, self._fingerprint, self._inputs, fingerprint_of_inputs
+        self._runtime.matcher.compare(
+            self.journal_key, entry, self._fingerprint, self._inputs, fingerprint_of_inputs
         )
-        if entry is not None and journal.correction is not None:
-            journal.correction.compare(self.journal_key, self._fingerprint)
         return entry
 
     async def _submit(self, *, concurrency: int | None = None, waits_for_all: bool = False) -> None:
@@ -405,8 +401,8 @@ class Group:
             runtime.leased, self._handler, self._inputs, self._options
         )
         creations = list(map(with_input_digest, creations, self._inputs))
-        if runtime.journal.correction is not None:
-            await self._require_unmoved(runtime.journal.correction, creations)
+        if runtime.matcher.correction is not None:
+            await self._require_unmoved(runtime.matcher.correction, creations)
         while offset is not None:
             piece = creations[offset : offset + CHILDREN_PER_COMMIT]
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
@@ -476,7 +472,7 @@ class Group:
             return None
         self.entry = entry = runtime.journal.value_of(recorded, ChildGroupEntry)
         if entry.size != len(self._inputs):
-            if (correction := runtime.journal.correction) is not None and correction.is_checked(recorded):
+            if (correction := runtime.matcher.correction) is not None and correction.is_checked(recorded):
                 correction.refuse_moved_item(self.journal_key)
             raise errors.JournalMismatch(
                 f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. The "

@@ -30,9 +30,9 @@ from flowfabric.reruns.calls import LAST
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.steps import Invoke, run_step
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failures import Failure
-from flowfabric.task.matching.failed_cleanups import Repetition
 from flowfabric.task.matching.fingerprints import fingerprint_of_branches, fingerprint_of_step
 from flowfabric.task.stored_errors.exceptions import StepFailure
 from flowfabric.util import arguments
@@ -128,7 +128,7 @@ async def map_items(
     )
     group = Group(runtime, [functools.partial(step, item) for item in items], journal_key, concurrency)
     async with journal.call(journal_key) as map_call:
-        map_call.step = whole
+        map_call.arguments = whole
         map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
         await map_call.raise_stored_failure()
         return await group.outcomes(return_exceptions=return_exceptions)

@@ -16,7 +16,7 @@ from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.merge_patch import patch_document
 from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.matching.failed_cleanups import Repetition
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import refusal, require
 

@@ -50,7 +50,7 @@ async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
             runtime.leased.hold_back(
                 f"the result of upstream member {upstream.name!r} does not fit its type: {error}"
             )
-        journal.note_received(results[upstream.name], expected)
+        runtime.matcher.note_received(results[upstream.name], expected)
     return results
 
 

@@ -33,11 +33,11 @@ from flowfabric.core.roles import Role, enclosing_calls
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations, open_block_ids
 from flowfabric.task.journal.step_values import step_bytes
 from flowfabric.task.leases.lease import Phase
-from flowfabric.task.matching.failed_cleanups import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import amounts as checked_amounts
 from flowfabric.util.arguments import refusal, require
@@ -184,7 +184,7 @@ class ReserveBlock:
             if entry is None:
                 # Earlier releases wrote no journal entries for `reserve` blocks. If an old journal has a
                 # recorded step after this block, the block was already charged.
-                if not (self._has_steps or (journal.run.has_old_names and journal.guard.unreached_steps())):
+                if not (self._has_steps or (journal.run.has_old_names and runtime.matcher.unreached_steps())):
                     await runtime.begin()
                     await runtime.spending.until_open()
                     key = f"{runtime.idempotency_key}/{label_of(self._journal_key)!a}"

@@ -101,7 +101,7 @@ async def on_rollback(
         if compensations.replay is not None:
             return
         register = functools.partial(_register, runtime, journal_call.log)
-        if journal.guard.is_other_version and not compensations.is_caught_up and compensations.has_unreached:
+        if journal.is_other_version and not compensations.is_caught_up and compensations.has_unreached:
             compensations.before_new_call = register
             return
         await register()
@@ -157,10 +157,10 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     assert compensations.undoing is not None
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
     runtime.leased.lease.require_write()
-    journal.require_inherited_compensations()
+    runtime.matcher.require_inherited_compensations()
     unreached = sorted(compensations.unreached)
     missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
-    journal.guard.require_compensations(unreached if compensations.unstored else missing)
+    runtime.matcher.guard.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
     journal.root.cancel_scopes += (compensations.undoing,)

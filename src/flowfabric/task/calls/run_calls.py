@@ -122,12 +122,8 @@ class JournalledCalls:
             return await perform(RepeatableSender(runtime, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
             entry = journal.get(journal_key, role)
-            journal.guard.compare(
-                journal_key, 0 if entry is None else entry.fingerprint, fingerprint, arguments
-            )
+            runtime.matcher.compare(journal_key, entry, fingerprint, arguments)
             if entry is not None:
-                if journal.correction is not None:
-                    journal.correction.compare(journal_key, fingerprint)
                 call.ended_at(entry.recorded_at, is_wait=False)
                 value: T = self._read(entry, returns)[0]
                 return value
@@ -136,8 +132,7 @@ class JournalledCalls:
                 return await perform(RepeatableSender(runtime, journal_key, sender))
             while True:
                 await runtime.begin()
-                if journal.correction is not None:
-                    journal.correction.compare(journal_key, fingerprint)
+                runtime.matcher.before_running(journal_key, fingerprint)
                 await journal.leased.confirm()
                 began = self.loop.time()
                 try:
@@ -154,7 +149,7 @@ class JournalledCalls:
 
     def note_result(self, value: Any, kind: Any) -> None:
         """Take note of another run's decoded result, which the handler is about to receive."""
-        self._journal.note_received(value, kind)
+        self._runtime.matcher.note_received(value, kind)
 
     async def send(self, sender: Sender, name: CallName, command: Command[T]) -> T:
         """Journal a call that consists of a single command; see ``call``."""

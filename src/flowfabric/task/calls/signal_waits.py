@@ -41,6 +41,7 @@ from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.decoded import keep_payload
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import (
     WAIT_ORDINAL_STRIDE,
@@ -54,7 +55,6 @@ from flowfabric.task.journal.signals import (
     unreadable_signal,
 )
 from flowfabric.task.journal.waits import Wait
-from flowfabric.task.matching.failed_cleanups import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
@@ -331,5 +331,5 @@ async def _kept(
     """Return a received signal whose payload has the fields that it had in the first run."""
     is_new = not call.was_acted_on(entry)
     payload = await keep_payload(runtime, entry.signals[-1], signal.payload, payload_type, is_new=is_new)
-    runtime.journal.note_received(payload, payload_type)
+    runtime.matcher.note_received(payload, payload_type)
     return replace(signal, payload=payload)

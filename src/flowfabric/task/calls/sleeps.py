@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core.roles import Role
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.waits import Wait
-from flowfabric.task.matching.failed_cleanups import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
             # Check for skipped steps even though the sleep is recorded. This is valid because no later
             # step of this branch can have been recorded while the sleep is still running.
             call.new = journal_key, Role.SLEEP
-        correction = journal.correction
+        correction = runtime.matcher.correction
         wake_at = entry.wake_at or 0 if correction is None else correction.wake_at(entry, duration_ms)
         await runtime.sleep_until(wake_at)
         call.ended_at(wake_at)

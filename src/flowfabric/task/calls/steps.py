@@ -111,23 +111,17 @@ async def run_step(
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
         entry = journal.find(journal_key, role)
-        journal.guard.compare(journal_key, 0 if entry is None else entry.fingerprint, fingerprint, function)
+        runtime.matcher.compare(journal_key, entry, fingerprint, function)
         if entry is not None:
-            if journal.correction is not None:
-                journal.correction.compare(journal_key, fingerprint)
             call.ended_at(entry.recorded_at, is_wait=False)
-            value = journal.value_of(entry, returns)
-            if journal.cleanups is not None:
-                journal.cleanups.note_values(journal_key, [value])
-            return value
+            return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
-        call.step, call.on_cancel = function, functools.partial(_close_inner_waits, call, journal_key)
+        call.arguments, call.on_cancel = function, functools.partial(_close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
 
         # Run
         await runtime.begin()
-        if journal.correction is not None:
-            journal.correction.compare(journal_key, fingerprint)
+        runtime.matcher.before_running(journal_key, fingerprint)
         await journal.leased.confirm()
         tries = Tries(runtime, call, journal_key, options, invoke)
         value = await tries.until_success(function)
@@ -151,10 +145,7 @@ async def run_step(
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)
         del value  # It may be large, and the caller gets a decoded copy.
-        value = journal.value_of(entry, returns)
-        if journal.cleanups is not None:
-            journal.cleanups.note_values(journal_key, [value])
-        return value
+        return journal.value_of(entry, returns)
 
 
 def require_recordable(runtime: Runtime, journal_key: JournalKey, returns: Any) -> None:

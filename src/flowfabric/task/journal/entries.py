@@ -18,11 +18,11 @@ from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
-from flowfabric.task.matching.received_sets import ReceivedSets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from flowfabric.task.journal.checks import Checks
     from flowfabric.task.leases.engine import LeasedEngine
 
 _UNPROTECTED: Final = nullcontext()
@@ -40,9 +40,10 @@ class Entries:
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
         has_read_state: whether the handler has read the stored state of its lock.
-        received_sets: the sets that the handler has received, in a re-run.
+        checks: the matcher, which sets this attribute.
     """
 
+    checks: Checks
     has_read_state = False
     _read_until = 0
     """The time of the latest entry that ``read_again`` has read."""
@@ -52,7 +53,6 @@ class Entries:
         self.recorded = {(entry.name, entry.ordinal): entry for entry in entries}
         self.full_names: dict[str, str] = {}
         self.repeats_failures = False
-        self.received_sets = ReceivedSets() if self.recorded else None
         self._selections: dict[object, tuple[int, dict[object, list[JournalEntry]]]] = {}
         """For each function given to ``select``, the number of entries that it has seen, and its groups."""
         self._adopt_claim()
@@ -111,13 +111,9 @@ class Entries:
             self.leased.hold_back(
                 f"the recorded result of step {entry.name!r} does not fit its type: {error}"
             )
-        self.note_received(value, returns)
+        if self.recorded:
+            self.checks.note_received(value, returns, (entry.name, entry.ordinal))
         return value
-
-    def note_received(self, value: Any, kind: Any) -> None:
-        """Take note of a value that was decoded as ``kind``, and that the handler is about to receive."""
-        if self.received_sets is not None:
-            self.received_sets.note(value, kind)
 
     def keep(self, entry: JournalEntry) -> JournalEntry:
         """Add a newly written entry to ``recorded``, so that later lookups in this run find it."""

@@ -12,7 +12,6 @@ from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_rol
 from flowfabric.reruns.order import Change, Order
 from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
-from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.stored_errors.exceptions import StepFailure
 
 if TYPE_CHECKING:
@@ -45,6 +44,7 @@ class GateLog:
     Attributes:
         given_up: the ids of the waitpoints and groups of waits to close when the event order is next written.
         cleanups: the cleanup functions of cancelled calls, which run before the event order is next written.
+        failures: the failures that the gate has delivered, in order.
         is_frozen: whether the stored order is read-only.
         returned: the number of journalled calls that have returned a result in this run.
     """
@@ -70,8 +70,8 @@ class GateLog:
         self._writer = writer
         self._series = f"{series}/{path}"
         self._may_diverge = may_diverge
-        self._failures: list[Failure] = []
-        self._failed_keys: dict[int, list[JournalKey]] = {}
+        self.failures: list[Failure] = []
+        self.failed_keys: dict[int, list[JournalKey]] = {}
         """The keys of the failed calls, by the ``id()`` of their exception."""
         self._unstored: list[Failure] = []
         self._unhandled: list[Failure] = []
@@ -131,8 +131,8 @@ class GateLog:
         delivered = self._order.delivered
         failure.position = len(delivered) - bool(delivered and delivered[-1].key == failure.key)
         failure.note_witnesses()
-        self._failures.append(failure)
-        self._failed_keys.setdefault(id(failure.error), []).append(failure.journal_key)
+        self.failures.append(failure)
+        self.failed_keys.setdefault(id(failure.error), []).append(failure.journal_key)
         if failure.stored is not None:
             self._unstored.append(failure)
         if failure.on_handled is not None:
@@ -249,28 +249,13 @@ class GateLog:
     def _timer_key(self, key: str) -> JournalKey:
         return f"{ORDER_PREFIX}timer {_digest(f'{self._series}/{key}')}", 0
 
-    def point_of(self, reasons: Sequence[BaseException]) -> int:
-        """Return a digest of the progress and of the failed calls behind these exceptions; 0 without any."""
-        ids = set(map(id, reasons))
-        failed = sorted(key for error_id in ids for key in self._failed_keys.get(error_id, ()))
-        return digest_of("point", failed and [failed, self.returned])
-
-    def latest_point(self) -> int:
-        """Return a digest of the progress and of the calls that have failed so far."""
-        return digest_of("point", [len(self._failures), self._failures[-1].journal_key, self.returned])
-
-    @property
-    def has_failures(self) -> bool:
-        """Whether a call has failed in this run."""
-        return bool(self._failures)
-
     def has_failed_before(self, branch: Branch) -> bool:
         """Return whether a branch behind this log's gate was started after a call had failed."""
-        return branch.gate is self.gate and self.has_failures and self._failures[0].tick < branch.begun_at
+        return branch.gate is self.gate and bool(self.failures) and self.failures[0].tick < branch.begun_at
 
     def retried_failures(self, reasons: Sequence[BaseException]) -> list[Failure]:
         """Return the failures whose calls a retry makes again, if these exceptions have ended the attempt."""
-        return retried_failures(self._failures, reasons)
+        return retried_failures(self.failures, reasons)
 
     async def end_attempt(self, reasons: Sequence[BaseException]) -> None:
         """Record which calls and timers must be started again by the next attempt, or the step's next try.

@@ -17,24 +17,22 @@ import hashlib
 import math
 import sys
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Self
 
-from msgspec.structs import replace
-
 from flowfabric import errors
-from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
 from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, step_path
+from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.unwinding import note_interrupt
+from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
@@ -42,30 +40,16 @@ from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.leases.lease import Phase, Stop
-from flowfabric.task.matching.carried_values import Carried, carried_by
-from flowfabric.task.matching.corrections import Correction
-from flowfabric.task.matching.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups, Repetition
-from flowfabric.task.matching.fingerprints import (
-    function_digest,
-    has_plain_arguments,
-    hidden_objects,
-    purpose_of,
-    value_digest,
-    values_of,
-)
-from flowfabric.task.matching.reactions import MadeCall, call_site, reactions
-from flowfabric.task.matching.versions import JournalGuard
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
     from flowfabric.task.journal.deployment import Deployment
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
-    from flowfabric.task.matching.bound_values import Sources
 
 
 class Journal(Entries):
@@ -77,7 +61,6 @@ class Journal(Entries):
         run: the handler run.
         root: the run's root branch. The constructor opens its gate.
         code: the deployment that runs the handler.
-        sources: a function that returns the places from which the handler gets its values.
 
     Attributes:
         claimed_at: the run's start time by the store's clock. In a rollback, the time of the rollback
@@ -88,11 +71,12 @@ class Journal(Entries):
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         returned_failures: the failures that integrations have passed on, if there are any.
-        cleanups: the records that failed attempts have marked, if there are any.
-        correction: the entries of earlier inputs, if the input was corrected.
+        version: the handler's version, if it has one.
+        has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
+            ``task.attempt``.
     """
 
-    correction: Correction | None = None
+    has_read_run_state = False
     returned_failures: ReturnedFailures | None = None
 
     def __init__(
@@ -102,33 +86,19 @@ class Journal(Entries):
         run: BranchingRun,
         root: Branch,
         code: Deployment,
-        *,
-        sources: Callable[[], Sources],
     ) -> None:
         super().__init__(leased, entries)
         claim = self.claim
-        self.run, self.root, self._sources = run, root, sources
+        self.run, self.root, self.version = run, root, code.version
         self.tracing = code.tracing
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
-        markers = entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]
-        self.cleanups = FailedCleanups(self, markers, self.ordinals) if markers else None
-        self.guard = JournalGuard(self, entries, self.ordinals, version=code.version)
-        if self.cleanups is not None:
-            self.guard.failed_cleanups = self.cleanups.marked
         self.compensations = Compensations(entries, claim)
-        if claim.input_revision and claim.journal_format >= FORMAT_4 and claim.rollback is None:
-            self.correction = self.guard.correction = Correction(self, entries)
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
-        self._made: dict[str, list[MadeCall]] = {}
-        """The calls that this run has made during an exception or after a failure.
-
-        Each is listed under the handler's empty path, and under the path of every step around it.
-        """
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
         self._used_once: set[str] = set()
         """The journal names that were used by a call whose order a re-run cannot reproduce.
@@ -148,6 +118,15 @@ class Journal(Entries):
         self._adopt_claim()
         self.claimed_at = self.now_ms
         self.recorded.update(((entry.name, entry.ordinal), entry) for entry in new_entries)
+
+    @property
+    def is_other_version(self) -> bool:
+        """Whether the handler's version differs from the one that began the journal."""
+        return (self.version or 1) != self.leased.lease.claim.version
+
+    def may_diverge(self) -> bool:
+        """Return whether unchanged code may take a different path than in earlier runs."""
+        return self.has_read_run_state and not self.is_other_version
 
     def branch(self) -> Branch:
         """Return the branch that the calling code runs in.
@@ -175,7 +154,7 @@ class Journal(Entries):
             path=label_of(tries[-1].journal_key) if tries else "",
             writer=self._writer,
             series="/".join([self._series, *(str(enclosing.index) for enclosing in tries)]),
-            may_diverge=self.guard.may_diverge,
+            may_diverge=self.may_diverge,
         )
         return self.logs[gate]
 
@@ -198,7 +177,7 @@ class Journal(Entries):
                 duration. If the call has no reproducible order, the text is appended to the name to tell
                 different uses apart.
             fingerprint: the function that hashes the call's journal name and arguments, unless the name alone
-                says what the call does. It is needed only after a failure; see ``failed_cleanups``.
+                says what the call does. It is needed only after a failure.
             arguments: the arguments to hash, or a step's function with its arguments.
             repetition: what it means if a retry makes the call once more.
 
@@ -239,11 +218,9 @@ class Journal(Entries):
         journal_key, count = (stored, ordinal), ordinal + 1
         if fingerprint is not None:
             error = sys.exception() or branch.exception
-            if error is not None or self._origins or self.cleanups is not None:
-                hashed = partial(fingerprint, stored, arguments)
-                journal_key, count = self._key_after_failure(
-                    journal_key, hashed, arguments, branch, error, repetition=repetition
-                )
+            if error is not None or self.checks.follows_failure:
+                request = KeyRequest(journal_key, branch, error, fingerprint, arguments, repetition)
+                journal_key, count = self.checks.choose_key(request)
         self.ordinals[stored] = count
         for scope in branch.cancel_scopes:
             if isinstance(scope, Try):
@@ -255,70 +232,12 @@ class Journal(Entries):
         stored, _ = _stored_name(self.branch().path, name, self.claim.journal_format)
         return stored, self.ordinals.get(stored, 0)
 
-    def _key_after_failure(
-        self,
-        journal_key: JournalKey,
-        fingerprint: Callable[[], int],
-        arguments: Any,
-        branch: Branch,
-        error: BaseException | None,
-        *,
-        repetition: Repetition,
-    ) -> tuple[JournalKey, int]:
-        """Return a call's key and its name's new count, once this attempt or an earlier one has failed."""
-        log, count = None if branch.gate is None else self.logs.get(branch.gate), journal_key[1] + 1
-        may_react = error is not None or (log is not None and log.has_failures)
-        if not (may_react or (self.cleanups is not None and self.cleanups.concerns(journal_key[0]))):
-            if self.cleanups is not None:
-                self.cleanups.note_values(journal_key, values_of(arguments))
-            return journal_key, count
-        point, reacting = 0, branch
-        if log is not None and may_react:
-            point = log.latest_point() if error is None else log.point_of(self._reasons_of(error))
-        while reacting.begun_by is not None and (
-            reacting.exception is not None or (log is not None and log.has_failed_before(reacting))
-        ):
-            reacting = reacting.begun_by
-        digest, is_step, purpose = fingerprint(), isinstance(arguments, partial), purpose_of(arguments)
-        is_exact = has_plain_arguments(arguments) if is_step and purpose is None else bool(digest)
-        if purpose is not None and purpose.follows is not None:
-            repetition = Repetition.HARMLESS
-        may_carry = is_step and purpose is None and not is_exact and repetition is not Repetition.HARMLESS
-        call = CleanupCall(
-            *journal_key,
-            fingerprint=digest,
-            function=function_digest(arguments) if is_step else 0,
-            is_exact=is_exact,
-            values=tuple(map(value_digest, values_of(arguments)[:VALUES_MAX])),
-            site=call_site(branch),
-            point=point,
-            path=reacting.path,
-            has_purpose=purpose is not None,
-            carried=carried_by(arguments, self._sources()) if may_carry else Carried(),
-            release=self.release,
-        )
-        if self.cleanups is not None:
-            hidden = hidden_objects(arguments) if is_step and not is_exact else ()
-            journal_key, count = self.cleanups.choose(
-                call, hidden, is_reacting=error is not None, repetition=repetition
-            )
-            self.cleanups.note_values(journal_key, values_of(arguments))
-        if may_react and self.claim.journal_format >= FORMAT_4:
-            call = replace(call, name=journal_key[0], ordinal=journal_key[1])
-            made = MadeCall(call, branch, error, next_tick())
-            self._made.setdefault("", []).append(made)
-            for scope in branch.cancel_scopes:
-                if isinstance(scope, Try):
-                    self._made.setdefault(step_path(*scope.journal_key), []).append(made)
-        return journal_key, count
-
     def rewind(self, names: set[str]) -> None:
         """Reset the use counts of these names, so that a step's next try gets the same journal keys."""
         for name in names:
             self.ordinals.pop(name, None)
             self._used_once.discard(name)
-            if self.cleanups is not None:
-                self.cleanups.rewind(name)
+        self.checks.rewind(names)
 
     def find(self, journal_key: JournalKey, role: Role) -> JournalEntry | None:
         """Return the current call's journal entry, or None if the call is new.
@@ -377,7 +296,7 @@ class Journal(Entries):
             # Block until this branch is cancelled by the rollback, or by the race or other group that it
             # belongs to.
             await (park(replay) if replay else Join())
-        if log is not None and (self.guard.has_records or self.compensations.inherited or self._broken_hooks):
+        if log is not None and (self.checks.is_rerun or self._broken_hooks):
             await self._require_fit(call, log.gate, is_wait=is_wait)
         call.new = None
         if not call.is_optional:
@@ -391,14 +310,6 @@ class Journal(Entries):
             await self.run.keep_slot()
         self.require_unstopped(branch)
         self.leased.lease.require_call()
-
-    def require_inherited_compensations(self) -> None:
-        """Hold the execution back if a corrected input has left out a compensation of the earlier input."""
-        if missing := self.guard.expected(self.compensations.inherited):
-            self.leased.hold_back(
-                f"{JOURNAL_MISFIT}: the handler no longer reaches {missing[0][0]!r}, so the step before it "
-                f"could not be undone. {JOURNAL_REMEDY}"
-            )
 
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
@@ -425,11 +336,11 @@ class Journal(Entries):
         # order. Nothing else distinguishes those steps from the steps of ordinary branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
-        if new is not None and self.guard.has_records and is_checked and not gate.has_history_ready:
-            await self.guard.verify(*new, call.branch, is_wait=is_wait)
+        if new is not None and self.checks.is_rerun and is_checked and not gate.has_history_ready:
+            await self.checks.verify(*new, call.branch, is_wait=is_wait)
         # A changed question is asked before the recorded calls that follow it, and has no effect to undo.
         if self.compensations.inherited and new and is_checked and not (is_wait or call.is_optional):
-            self.require_inherited_compensations()
+            self.checks.require_inherited_compensations()
         if not self._broken_hooks:
             return
         is_concurrent = (
@@ -452,8 +363,10 @@ class Journal(Entries):
     def note_origin(self, error: BaseException, name: str, failure: Failure | None) -> None:
         """Remember which call raised an exception."""
         self._origins.setdefault(id(error), (error, name, failure))
+        self.checks.follows_failure = True
 
-    def _reasons_of(self, error: BaseException) -> list[BaseException]:
+    def reasons_of(self, error: BaseException) -> list[BaseException]:
+        """Return an exception, and the exceptions and returned failures that have led to it."""
         reasons = reasons_of(error, self._origins)
         return reasons if self.returned_failures is None else reasons + self.returned_failures.behind(reasons)
 
@@ -472,31 +385,18 @@ class Journal(Entries):
         This method is called after the handler, or a try of a step, has raised an exception. ``path``
         is the prefix of the names inside that step.
         """
-        lease, reasons, made = self.leased.lease, self._reasons_of(error), self._made.get(path, ())
+        lease, reasons = self.leased.lease, self.reasons_of(error)
         with engine_code():
             if not lease.is_interrupted:
-                if self._made:
+                if self.checks.follows_failure:
                     # This comes first, because the retry markers let a re-run get further.
                     retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self._mark(path, reactions(made, reasons, failed_at, retried))
+                    await self.checks.end_attempt(Ending(path, reasons, retried, failed_at))
                 await log.end_attempt(reasons)
-            elif self._made and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
+            elif self.checks.follows_failure and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
-                    await self._mark(path, reactions(made, reasons, lease.interrupted_at, ()))
-
-    async def _mark(self, path: str, calls: Iterable[CleanupCall]) -> None:
-        """Store a marker for each of the calls below a path that has none."""
-        cleanups = self.cleanups = self.cleanups or FailedCleanups(self, (), self.ordinals)
-        writes = []
-        for call in calls:
-            is_inside = self.full_names.get(call.name, call.name).startswith(path)
-            if is_inside and call.ordinal not in cleanups.marked.get(call.name, ()):
-                cleanups.add(call)
-                marker = attachment_key((call.name, call.ordinal), Role.FAILED_CLEANUP, 0)
-                # The codecs apply, because short arguments could be guessed from their fingerprint.
-                writes.append(self.record_result(marker, Role.FAILED_CLEANUP, call, CleanupCall))
-        await asyncio.gather(*writes)
+                    await self.checks.end_attempt(Ending(path, reasons, (), lease.interrupted_at))
 
     async def end_run(self) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.
@@ -534,8 +434,8 @@ class JournalCall(Call):
     on_handled: Cleanup | None = None
     ran: tuple[float, float] | None = None
     """See ``Failure.ran``."""
-    step: partial[Any] | None = None
-    """The function of a step, with its arguments."""
+    arguments: Any = None
+    """The call's arguments as ``next_key`` was given them, if the call may fail."""
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -567,7 +467,7 @@ class JournalCall(Call):
             return self
         is_ordered = branch.is_calling
         if (logs := journal.leased.lease.logs) and self._journal_key in journal.recorded:
-            logs.discard_repeats(gate, may_diverge=journal.guard.has_read_run_state)
+            logs.discard_repeats(gate, may_diverge=journal.has_read_run_state)
         if self.is_journalled:
             branch.note_progress()
         elif gate.log is None or not is_ordered or not gate.code.line(branch.path).count_call(self.key):
@@ -630,8 +530,8 @@ class JournalCall(Call):
         self.error = error
         if self._stored_at is not None and not self.is_cancelled:
             self.fails_with(error)
-        if self.failure is not None and self.step is not None:
-            self.failure.site = call_site(self.branch)
+        if self.failure is not None:
+            self._journal.checks.note_failure(self.failure, self.arguments)
         return True
 
     def _note_unwinding(self, error: BaseException) -> None:
@@ -651,7 +551,6 @@ class JournalCall(Call):
     def _report_failure(self) -> None:
         if self.failure is not None:
             self.failure.key, self.failure.tick = self.gated.key, next_tick()
-            self.failure.function = 0 if self.step is None else function_digest(self.step)
             if self.log is not None and self._outer is None:
                 self.log.add_failure(self.failure)
 
@@ -662,7 +561,7 @@ class JournalCall(Call):
             return False
         if self.listed is not None:
             return not self.listed.flags & Flag.CANCELLED
-        return self.is_alone and journal.guard.has_unreached_since(entry.recorded_at)
+        return self.is_alone and journal.checks.has_unreached_since(entry.recorded_at)
 
     def remembered(self, value: Any) -> Any:
         """Return the result that this unjournalled call had in an earlier run.

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.roles import JournalKey
     from flowfabric.task.journal.journal import Journal
+    from flowfabric.task.matching.versions import JournalGuard
 
 _CAUSE: Final = "The agent's tools, their parameters or their approvals have changed since that turn"
 
@@ -32,14 +33,20 @@ class Turns:
 
     Args:
         journal: the journal.
+        guard: its checker.
         is_limit: whether a step with this name ends a turn.
         is_tool: whether a step with this name is a tool call.
     """
 
     def __init__(
-        self, journal: Journal, is_limit: Callable[[str], bool], is_tool: Callable[[str], bool]
+        self,
+        journal: Journal,
+        guard: JournalGuard,
+        is_limit: Callable[[str], bool],
+        is_tool: Callable[[str], bool],
     ) -> None:
         self._journal, self._has_names = journal, journal.claim.journal_format >= FORMAT_4
+        self._guard = guard
         self._begun: dict[JournalKey, int] = {}
         """The time of each call's first entry, which may be a failure or a nested call."""
         self._results: dict[JournalKey, int] = {}
@@ -52,7 +59,7 @@ class Turns:
         self._numbers: dict[str, int] = {}
         self._names: dict[tuple[str, str], set[str]] = defaultdict(set)
         """The names of the steps that have ended turns in this run, by their agent's path and name."""
-        for entry, is_detour in journal.guard.with_detours():
+        for entry, is_detour in guard.with_detours():
             name, journal_key = roles.full_name_of(entry) or "", (entry.name, entry.ordinal)
             if roles.role_of(entry) not in roles.SUFFIXES:
                 self._results[journal_key] = entry.recorded_at
@@ -89,7 +96,7 @@ class Turns:
     def end_turn(self, name: str) -> None:
         """Note the step that ends a turn. Hold the execution back if the turn omits a recorded call."""
         journal, path = self._journal, self._journal.branch().path
-        if path in self._numbers and not journal.guard.may_diverge():
+        if path in self._numbers and not journal.may_diverge():
             tools = self._tools.get((path, self._latest[path][0], self.prefix()), ())
             unreached = [(at, one) for at, one in tools if not self._is_reached(one)]
             if unreached and (span := self._span(path)):
@@ -111,7 +118,7 @@ class Turns:
         journal = self._journal
         journal_key, path = journal.peek_key(name), roles.split(journal.branch().path.removesuffix(" > "))[0]
         at = self._begun.get(journal_key)
-        is_settled = (at is not None and self._has_names) or journal_key[0] in journal.guard.failed_cleanups
+        is_settled = (at is not None and self._has_names) or journal_key[0] in self._guard.leftovers
         span = None if is_settled else self._span(path)
         if span and at is not None and not span[0] <= at <= span[1]:
             self._hold_back(journal_key, "would get the record of a call in another turn")
@@ -127,14 +134,14 @@ class Turns:
 
         Return None if a failed attempt has run the agent as a cleanup, which changes the ordinals.
         """
-        guard, start = self._journal.guard, -inf
+        start = -inf
         if path in self._latest:
             latest = self._latest[path][1]
-            if latest[0] in guard.failed_cleanups:
+            if latest[0] in self._guard.leftovers:
                 return None
             start = self._results.get(latest, inf)
         # Code that depends on the attempt may have left the requests of another agent behind.
-        earliest = start + guard.may_diverge()
+        earliest = start + self._journal.may_diverge()
         limits = self._limits.get(path, [])
         later = map(limits.__getitem__, range(bisect_left(limits, earliest, key=itemgetter(0)), len(limits)))
         return start, next((at for at, one in later if not self._is_reached(one)), inf)

@@ -31,7 +31,8 @@ from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
-from flowfabric.task.matching.fingerprints import digest_of, fingerprinted_values
+from flowfabric.task.matching.fingerprints import fingerprinted_values
+from flowfabric.task.matching.received_sets import ReceivedSets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.gate import Gate
-    from flowfabric.task.journal.entries import Entries
+    from flowfabric.task.journal.journal import Journal
     from flowfabric.task.matching.corrections import Correction
 
 log = logging.getLogger("flowfabric.worker")
@@ -57,37 +58,29 @@ UNREACHED_SHOWN: Final = 10
 class JournalGuard:
     """A checker that compares one handler run's calls with the entries that earlier runs have recorded.
 
+    A skipped step holds the execution back if the handler has a version. Otherwise it is logged.
+
     Args:
         journal: the journal, whose lease is used to hold the execution back.
         entries: the entries of earlier runs.
-        ordinals: how often this run has used each name so far.
-        version: the handler's version. If set, a mismatch holds the execution back. Otherwise it is logged.
+        correction: the entries of earlier inputs, if the input was corrected.
 
     Attributes:
         has_records: whether there are entries to compare with.
-        has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
-            ``task.attempt``.
-        failed_cleanups: the ordinals, by name, of the records that need not be reached; see that module.
-        correction: the entries of earlier inputs, if the input was corrected.
+        leftovers: the ordinals, by name, of the records that a failed attempt made after its failure. They
+            need not be reached.
+        received_sets: the sets that the handler has received.
     """
 
-    correction: Correction | None = None
-
     def __init__(
-        self,
-        journal: Entries,
-        entries: Sequence[JournalEntry],
-        ordinals: Mapping[str, int],
-        *,
-        version: int | None,
+        self, journal: Journal, entries: Sequence[JournalEntry], correction: Correction | None
     ) -> None:
         self.has_records = bool(entries)
-        self.has_read_run_state = False
-        self.failed_cleanups: Mapping[str, Container[int]] = {}
+        self.leftovers: Mapping[str, Container[int]] = {}
+        self.received_sets = ReceivedSets()
+        self._journal, self._entries, self._correction = journal, entries, correction
         self._leased, self._full_names = journal.leased, journal.full_names
-        self._entries, self._sets = entries, journal.received_sets
-        self._ordinals = ordinals
-        self._version = version
+        self._ordinals, self._version = journal.ordinals, journal.version
         self._misdelivered: dict[int, JournalKey] = {}
         """The keys of the entries whose results were returned to a call with different arguments.
 
@@ -96,17 +89,8 @@ class JournalGuard:
 
     def release(self) -> None:
         """Drop the entries, because the run has ended."""
-        self._entries, self._sets = (), None
+        self._entries, self.received_sets = (), ReceivedSets()
         self._calls_by_path, self._unreached_calls = {}, []
-
-    @property
-    def is_other_version(self) -> bool:
-        """Whether the handler's version differs from the one that began the journal."""
-        return (self._version or 1) != self._leased.lease.claim.version
-
-    def may_diverge(self) -> bool:
-        """Return whether unchanged code may take a different path than in earlier runs."""
-        return self.has_read_run_state and not self.is_other_version
 
     def compare(
         self,
@@ -114,7 +98,7 @@ class JournalGuard:
         recorded: int,
         current: int,
         arguments: Any,
-        digest: Callable[[str, Any], int] = digest_of,
+        digest: Callable[[str, Any], int],
     ) -> None:
         """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
 
@@ -130,8 +114,8 @@ class JournalGuard:
         if recorded == (current := self._leased.stored_fingerprint(current)):
             return
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
-            if self.correction is not None:
-                self.correction.require_trusted(other)
+            if self._correction is not None:
+                self._correction.require_trusted(other)
             self._leased.hold_back(
                 f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was recorded with, "
                 "and the latter now has different arguments. Make the calls in the same order in every run: "
@@ -149,10 +133,10 @@ class JournalGuard:
 
         After a corrected input the set itself may differ, and a handler may pick by its attempt's number.
         """
-        if self._sets is None or self.correction is not None or self.has_read_run_state:
+        if self._correction is not None or self._journal.has_read_run_state:
             return
         values = fingerprinted_values(arguments) if isinstance(arguments, partial) else arguments
-        for picks in self._sets.with_other_picks(journal_key[0].rpartition(" > ")[2], values):
+        for picks in self.received_sets.with_other_picks(journal_key[0].rpartition(" > ")[2], values):
             if self._leased.stored_fingerprint(digest(journal_key[0], picks)) == recorded:
                 self._leased.hold_back(
                     f"{self._shown(journal_key)} is given another item of a set than it was recorded with, "
@@ -166,7 +150,7 @@ class JournalGuard:
         Raises:
             HeldBackInterrupt: a recorded step was skipped, and the handler has a version.
         """
-        if role in roles.ADDABLE or self.may_diverge():
+        if role in roles.ADDABLE or self._journal.may_diverge():
             return
         if self._version and _is_in_winner(branch, is_wait=is_wait):
             self._leased.hold_back(
@@ -216,7 +200,7 @@ class JournalGuard:
 
     def expected(self, journal_keys: Collection[JournalKey]) -> list[JournalKey]:
         """Return those of the recorded keys that unchanged code must reach in this run."""
-        if not journal_keys or self.may_diverge():
+        if not journal_keys or self._journal.may_diverge():
             return []
         return [
             (entry.name, entry.ordinal)
@@ -229,7 +213,7 @@ class JournalGuard:
         for entry in self._entries:
             yield (
                 entry,
-                self._is_in_detour(entry) or entry.ordinal in self.failed_cleanups.get(entry.name, ()),
+                self._is_in_detour(entry) or entry.ordinal in self.leftovers.get(entry.name, ()),
             )
 
     def has_unreached_since(self, instant: int) -> bool:
@@ -244,7 +228,7 @@ class JournalGuard:
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
-        if self.may_diverge():
+        if self._journal.may_diverge():
             return None
         for entry in reversed(self._calls_by_path.get(path, ())):
             if self._is_reached(entry):

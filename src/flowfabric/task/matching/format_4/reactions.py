@@ -8,16 +8,15 @@ function that has failed are the next items of a loop. They are not marked, and 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import sys
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from flowfabric.core.roles import JournalKey, split
-from flowfabric.task.matching.failed_cleanups import CleanupCall, Place
+from flowfabric.task.matching.call_sites import calling_frames
 from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.matching.format_4.failed_cleanups import CleanupCall, Place
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.failures import Failure
 
-_BELOW_HANDLER: Final = ("asyncio.", "flowfabric.worker.", "flowfabric.reruns.")
 _NOT_HANDLER: Final = ("flowfabric.", "asyncio.", "concurrent.", "threading", "queue")
 
 
@@ -40,15 +38,8 @@ class MadeCall(NamedTuple):
 
 def call_site(branch: Branch) -> int:
     """Return a digest of the lines that a branch's frames are at, in the event loop or in its thread."""
-    thread = branch.caller if isinstance(branch.caller, int) else branch.calling_thread
-    frame, lines = inspect.currentframe() if thread is None else sys._current_frames().get(thread), []  # noqa: SLF001
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if thread is None and module.startswith(_BELOW_HANDLER):
-            break
-        if not module.startswith(_NOT_HANDLER):
-            lines.append((frame.f_code.co_qualname, frame.f_lineno))
-        frame = frame.f_back
+    frames = [frame for module, frame in calling_frames(branch) if not module.startswith(_NOT_HANDLER)]
+    lines = [(frame.f_code.co_qualname, frame.f_lineno) for frame in frames]
     return digest_of("site", lines)
 
 

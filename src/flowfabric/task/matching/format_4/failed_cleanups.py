@@ -25,36 +25,26 @@ from __future__ import annotations
 import operator
 import re
 from collections import Counter, defaultdict, deque
-from enum import Enum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric.core.roles import JournalKey, Role, shown_parts, split
+from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.step_values import NO_RESULT
-from flowfabric.task.matching.carried_values import Carried
 from flowfabric.task.matching.fingerprints import value_digest
+from flowfabric.task.matching.format_4.carried_values import Carried
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.journal.entries import Entries
 
 VALUES_MAX: Final = 16
 """The number of arguments up to which two calls are compared argument by argument."""
 _NUMBER: Final = re.compile(r"(?<=[/\[])\d+")
-
-
-class Repetition(Enum):
-    """What it means if a retry makes a call once more."""
-
-    HARMFUL = auto()
-    ASKS_AGAIN = auto()
-    """The call has no effect, but its answer may belong to one item of a loop."""
-    HARMLESS = auto()
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
@@ -109,16 +99,13 @@ class FailedCleanups:
 
     Args:
         journal: the journal.
-        markers: its entries with the role ``FAILED_CLEANUP``.
         ordinals: how often this run has used each name so far.
 
     Attributes:
         marked: the marked calls, by name and ordinal.
     """
 
-    def __init__(
-        self, journal: Entries, markers: Iterable[JournalEntry], ordinals: Mapping[str, int]
-    ) -> None:
+    def __init__(self, journal: Entries, ordinals: Mapping[str, int]) -> None:
         self._journal, self._ordinals = journal, ordinals
         self.marked: dict[str, dict[int, CleanupCall]] = {}
         self._in_branches: dict[str, dict[tuple[int, int], list[CleanupCall]]] = {}
@@ -140,8 +127,6 @@ class FailedCleanups:
         self._first_hidden: dict[tuple[str, int], Sequence[Any]] = {}
         self._with_other_objects: set[tuple[str, int]] = set()
         """The names and functions whose calls in this run were not all given the same objects."""
-        for marker in markers:
-            self.add(journal.value_of(marker, CleanupCall))
 
     def concerns(self, name: str) -> bool:
         """Return whether a call with this name may have to take or skip a marked record."""

@@ -1,0 +1,37 @@
+"""Finding the place in a handler from which a call comes."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from types import FrameType
+
+    from flowfabric.reruns.branches import Branch
+    from flowfabric.task.journal.gate_log import GateLog
+
+_BELOW_HANDLER: Final = ("asyncio.", "flowfabric.worker.", "flowfabric.reruns.")
+
+
+def calling_frames(branch: Branch) -> Iterator[tuple[str, FrameType]]:
+    """Yield a branch's frames with the names of their modules, from the event loop or from its thread."""
+    thread = branch.caller if isinstance(branch.caller, int) else branch.calling_thread
+    frame = inspect.currentframe() if thread is None else sys._current_frames().get(thread)  # noqa: SLF001
+    while frame is not None:
+        module, outer = str(frame.f_globals.get("__name__")), frame.f_back
+        if thread is None and module.startswith(_BELOW_HANDLER):
+            break
+        yield module, frame
+        frame = outer
+
+
+def reacting_path(branch: Branch, log: GateLog | None) -> str:
+    """Return the path of the innermost branch around a call that was started before any failure."""
+    while branch.begun_by is not None and (
+        branch.exception is not None or (log is not None and log.has_failed_before(branch))
+    ):
+        branch = branch.begun_by
+    return branch.path

@@ -1,0 +1,141 @@
+"""The matcher: the one object through which a run's calls are compared with its journal.
+
+The journal consults it through ``journal.checks``. A call reports its lookup with ``compare``, and its start
+with ``before_running``. A first attempt without a failure builds none of its parts.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
+from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.core.roles import JournalKey, Role
+from flowfabric.task.matching.corrections import Correction
+from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.matching.format_4.retries import Format4Retries
+from flowfabric.task.matching.versions import JournalGuard
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.reruns.branches import Branch
+    from flowfabric.task.journal.checks import Ending, KeyRequest
+    from flowfabric.task.journal.failures import Failure
+    from flowfabric.task.journal.journal import Journal
+    from flowfabric.task.matching.bound_values import Sources
+
+
+class Matcher:
+    """The comparisons of one handler run.
+
+    Args:
+        journal: the journal.
+        entries: the entries that earlier runs have recorded.
+        sources: a function that returns the places from which the handler gets its values.
+
+    Attributes:
+        correction: the entries of earlier inputs, if the input was corrected.
+    """
+
+    follows_failure = False
+    correction: Correction | None = None
+
+    def __init__(
+        self, journal: Journal, entries: Sequence[JournalEntry], sources: Callable[[], Sources]
+    ) -> None:
+        journal.checks, claim = self, journal.claim
+        self.is_rerun = bool(entries)
+        self._journal, self._entries, self._sources = journal, entries, sources
+        if claim.input_revision and claim.journal_format >= FORMAT_4 and claim.rollback is None:
+            self.correction = Correction(journal, entries)
+        if markers := entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]:
+            self._retries.load(markers)
+            self.guard.leftovers = self._retries.marked
+
+    @cached_property
+    def guard(self) -> JournalGuard:
+        """The checker for code that does not fit the journal."""
+        return JournalGuard(self._journal, self._entries, self.correction)
+
+    @cached_property
+    def _retries(self) -> Format4Retries:
+        self.follows_failure = True
+        return Format4Retries(self._journal, self._sources)
+
+    def release(self) -> None:
+        """Drop the entries, because the run has ended."""
+        self._entries = ()
+        self.guard.release()
+
+    # A call's life cycle
+
+    def choose_key(self, request: KeyRequest) -> tuple[JournalKey, int]:
+        """Return a call's key and its name's new count, given the records of failed attempts."""
+        return self._retries.choose_key(request)
+
+    def compare(
+        self,
+        journal_key: JournalKey,
+        entry: JournalEntry | None,
+        fingerprint: int,
+        arguments: Any,
+        digest: Callable[[str, Any], int] = digest_of,
+    ) -> None:
+        """Compare a call with its entry, if it has one; see ``JournalGuard.compare``."""
+        if self._journal.recorded:
+            recorded = 0 if entry is None else entry.fingerprint
+            self.guard.compare(journal_key, recorded, fingerprint, arguments, digest)
+        if entry is not None and self.correction is not None:
+            self.correction.compare(journal_key, fingerprint)
+
+    async def verify(self, journal_key: JournalKey, role: Role, branch: Branch, *, is_wait: bool) -> None:
+        """Check that no recorded step was skipped before a new call starts."""
+        if self.guard.has_records:
+            await self.guard.verify(journal_key, role, branch, is_wait=is_wait)
+
+    def before_running(self, journal_key: JournalKey, fingerprint: int) -> None:
+        """Hold the execution back if a corrected input has moved a recorded call's item to this new call."""
+        if self.correction is not None:
+            self.correction.compare(journal_key, fingerprint)
+
+    def note_received(self, value: Any, kind: Any, source: JournalKey | None = None) -> None:
+        """Take note of a value that the handler is about to receive."""
+        if self.is_rerun:
+            self.guard.received_sets.note(value, kind)
+        if self.follows_failure and source is not None:
+            self._retries.note_result(source, value)
+
+    def note_failure(self, failure: Failure, arguments: Any) -> None:
+        """Take note of a failed call."""
+        self._retries.note_failure(failure, arguments)
+
+    # The end of an attempt or a try
+
+    async def end_attempt(self, ending: Ending) -> None:
+        """Store the calls that have followed the failure."""
+        await self._retries.end_attempt(ending)
+
+    def rewind(self, names: set[str]) -> None:
+        """Prepare these names for the next try of a step."""
+        self._retries.rewind(names)
+
+    # Records that the run has not reached
+
+    def has_unreached_since(self, instant: int) -> bool:
+        """Return whether the run has yet to reach a call that was recorded at or after a time."""
+        return self.is_rerun and self.guard.has_unreached_since(instant)
+
+    def unreached_steps(self) -> str:
+        """Describe the recorded steps that this run has not reached, or return an empty string."""
+        return self.guard.unreached_steps() if self.is_rerun else ""
+
+    def require_inherited_compensations(self) -> None:
+        """Hold the execution back if a corrected input has left out a compensation of the earlier input."""
+        if missing := self.guard.expected(self._journal.compensations.inherited):
+            self._journal.leased.hold_back(
+                f"{JOURNAL_MISFIT}: the handler no longer reaches {missing[0][0]!r}, so the step before it "
+                f"could not be undone. {JOURNAL_REMEDY}"
+            )
