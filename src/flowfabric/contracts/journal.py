@@ -37,6 +37,8 @@ FORMAT_3: Final = 3
 """The journal format that introduced the current branch names, start times of steps, and named arguments."""
 FORMAT_4: Final = 4
 """The journal format that introduced the escaping of users' names that look like the engine's."""
+FORMAT_5: Final = 5
+"""The journal format in which a retry matches a failed attempt's records by their values."""
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
@@ -80,6 +82,18 @@ class FailedStep(Value):
     took_ms: Amount
     age_ms: Amount
     """The time since the try ended. Unlike a timestamp, it does not depend on the worker's clock."""
+
+
+class ChangedCall(Value):
+    """The journal key of a retry's call whose values differ from those in a failed attempt's record."""
+
+    name: Name
+    ordinal: Ordinal
+    is_reused: bool
+    """Whether the record was reused, because only a header or a value that changes by itself differs.
+
+    Otherwise the call runs again.
+    """
 
 
 class ProcessUsage(Value):
@@ -210,6 +224,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """The name with its whole path, if ``name`` is its digest."""
     follows_state: bool = False
     """Whether the handler has read its lock's state, so that the entry may depend on it."""
+    changed_call: ChangedCall | None = None
+    """The call to report in a ``call_changed`` event, unless this entry is already recorded."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

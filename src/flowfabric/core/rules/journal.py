@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.journal import (
     CachedEntry,
+    ChangedCall,
     CompensationState,
     FailedTry,
     JournalEntry,
@@ -25,6 +26,7 @@ from flowfabric.contracts.journal import (
     StepRecorded,
 )
 from flowfabric.contracts.signals import ResumeSignal
+from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import parse_journal_pointer
 from flowfabric.core.records import (
     Execution,
@@ -37,13 +39,13 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.roles import Role, checked_role
+from flowfabric.core.roles import Role, checked_role, is_digest, unescape
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.locks import note_use_of_state
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
-from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
+from flowfabric.core.rules.shared.transitions import close_waitpoints, publish, reset_lost_leases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -152,10 +154,8 @@ def _record(
                 report_compensations(work, work.edit(execution))
         elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
-        if step is not None and (step.ends_group or step.given_up or step.unused_signals):
-            _end_waits(work, execution, step)
-        if step is not None and step.withdrawn_question is not None:
-            _withdraw_question(work, execution, step.withdrawn_question)
+        if step is not None:
+            _apply_step_effects(work, execution, step)
         if execution.has_unchecked_input and execution.rollback is None:
             work.edit(execution).has_unchecked_input = False
         if execution.lost_leases and entry.process is None:
@@ -168,6 +168,25 @@ def _record(
             requested_kind=role or kind,
         )
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop)
+
+
+def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) -> None:
+    """Make the changes that are committed together with a step's new entry."""
+    if step.ends_group or step.given_up or step.unused_signals:
+        _end_waits(work, execution, step)
+    if step.withdrawn_question is not None:
+        _withdraw_question(work, execution, step.withdrawn_question)
+    if step.changed_call is not None:
+        _report_changed_call(work, execution, step.changed_call)
+
+
+def _report_changed_call(work: Work, execution: Execution, call: ChangedCall) -> None:
+    """Publish a ``call_changed`` event. It has none of the call's values, which may be secret."""
+    identity = journal_identity(execution.execution_id, execution.journal_generation, call.name, call.ordinal)
+    entry = work.read(JournalRecord, identity) if is_digest(call.name) else None
+    name = unescape(entry.full_name if entry and entry.full_name else call.name)
+    effect = "reused" if call.is_reused else "ran_again"
+    publish(work, execution, Family.EXECUTION, "call_changed", call=name, ordinal=call.ordinal, effect=effect)
 
 
 def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:

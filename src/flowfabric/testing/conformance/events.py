@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.events import (
@@ -24,6 +25,7 @@ from flowfabric.contracts.events import (
 )
 from flowfabric.contracts.executions import SetExecutionTagArgs
 from flowfabric.contracts.handles import BackendTag
+from flowfabric.contracts.journal import ChangedCall, RecordStepArgs
 from flowfabric.contracts.leases import RevokeLeaseArgs
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
@@ -296,3 +298,32 @@ class FeedConformance(StoreSuite):
         await bed.store.trim_events(await bed.store.last_event())
         await bed.renew(claim)
         await bed.check()
+
+    async def test_a_changed_call_is_published_once_under_its_readable_name(self, bed: Bed) -> None:
+        claim = await bed.start()
+        digest, long_name = "a" * 64, "batch[0] > " * 30 + "notify"
+        step = RecordStepArgs(
+            execution_id=claim.execution_id,
+            fence=claim.fence,
+            attempt_index=0,
+            name="a",
+            ordinal=0,
+            value=b"1",
+        )
+        escaped = ChangedCall(name=r"map[0]/3 > rows[0] \failed", ordinal=2, is_reused=False)
+        shortened = ChangedCall(name=digest, ordinal=0, is_reused=False)
+        for command in 2 * (
+            step,
+            replace(step, changed_call=escaped),
+            replace(step, name="b", changed_call=escaped),
+            replace(step, name=digest, full_name=long_name, changed_call=shortened),
+            replace(step, name="c", changed_call=replace(shortened, is_reused=True)),
+        ):
+            await bed.execute(command)
+        _, *events = await stored_events(bed, "execution", execution_id=claim.execution_id)
+        assert {event.name for event in events} == {"call_changed"}
+        assert [event.data for event in events] == [
+            {"call": "map[0]/3 > rows[0] failed", "ordinal": 2, "effect": "ran_again"},
+            {"call": long_name, "ordinal": 0, "effect": "ran_again"},
+            {"call": long_name, "ordinal": 0, "effect": "reused"},
+        ]
