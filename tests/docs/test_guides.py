@@ -10,7 +10,7 @@ from tests.project.tree import ROOT
 WORDS_MAX = 1_500
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
 EARLIER_RELEASES = re.compile(
-    r"(earlier|previous|older|former) (release|version of FlowFabric)|\bformats? [1-4]\b|store format",
+    r"(earlier|previous|older|former) (release|version of FlowFabric)|\bformats? [1-5]\b|store format",
     re.IGNORECASE,
 )
 HEADER = re.compile(r"^\|(.*?)\|.*\n\| *:?---", re.MULTILINE)

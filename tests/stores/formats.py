@@ -13,11 +13,16 @@ from tests import postgres, valkey
 KINDS = ("sqlite", "postgres", "valkey", "cluster")
 
 _SQLITE_UNDO = {
+    4: "DELETE FROM migration WHERE number > 7; ALTER TABLE state RENAME clock_highest_ms TO clock_latest_ms",
     3: "DELETE FROM migration WHERE number > 6; ALTER TABLE state RENAME clock_latest_ms TO clock_peak_ms",
     2: "DELETE FROM migration WHERE number > 5; ALTER TABLE state RENAME clock_peak_ms TO clock_mark_ms; "
     "ALTER TABLE state DROP notices",
 }
 _POSTGRES_UNDO = {
+    4: "DELETE FROM migration WHERE number > 9; ALTER TABLE state RENAME clock_lead_ms TO clock_delta_ms; "
+    "ALTER FUNCTION apply_records RENAME TO commit_records; "
+    "DO $$ BEGIN EXECUTE replace(pg_get_functiondef('commit_records'::regproc), "
+    "'clock_lead_ms', 'clock_delta_ms'); END $$",
     3: "DELETE FROM migration WHERE number > 8; ALTER TABLE state RENAME clock_delta_ms TO clock_skew_ms; "
     "ALTER FUNCTION commit_records RENAME TO apply_changes; "
     "DO $$ BEGIN EXECUTE replace(pg_get_functiondef('apply_changes'::regproc), "
@@ -31,7 +36,7 @@ _POSTGRES_UNDO = {
     "ALTER TABLE state RENAME clock_skew_ms TO clock_shift_ms; "
     "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events, DROP version_base",
 }
-_VALKEY_STATES = {3: ("shard_state", 6), 2: ("shard", 5)}
+VALKEY_STATES = {4: ("state_4", 7), 3: ("shard_state", 6), 2: ("shard", 5)}
 
 
 def url_of(kind, folder):
@@ -51,8 +56,8 @@ def connect(store):
 
 
 async def lower(url, store_format):
-    """Turn a closed store of the current format into one of format 2 or 3, with the same records."""
-    store, steps = store_for(url), range(3, store_format - 1, -1)
+    """Turn a closed store of the current format into one of format 2, 3 or 4, with the same records."""
+    store, steps = store_for(url), range(4, store_format - 1, -1)
     if url.startswith("sqlite"):
         with closing(apsw.Connection(store.path)) as connection:
             connection.execute("; ".join(_SQLITE_UNDO[step] for step in steps))
@@ -61,12 +66,12 @@ async def lower(url, store_format):
         await connection.execute("; ".join(_POSTGRES_UNDO[step] for step in steps))
         await connection.close()
     else:
-        name, layout = _VALKEY_STATES[store_format]
+        name, layout = VALKEY_STATES[store_format]
         with closing(Client(store.settings)) as client:
             client.open()
             for shard in _shards_of(store):
                 [fields] = await client.read(shard.slot, ("HGETALL", shard.state))
-                later = [shard.tag + _VALKEY_STATES[step][0] for step in steps]
+                later = [shard.tag + VALKEY_STATES[step][0] for step in steps]
                 numbering = () if shard.shard else ("layout", layout)
                 writing = [("HSET", shard.tag + name, *fields, *numbering)] if fields else []
                 await client.write(shard.slot, ("DEL", shard.state, *later), *writing)
@@ -89,7 +94,7 @@ async def format_marks(url):
         return [
             await client.read(shard.slot, ("HMGET", key, "layout", "commits"))
             for shard in _shards_of(store)
-            for key in (shard.state, *(shard.tag + name for name, _ in _VALKEY_STATES.values()))
+            for key in (shard.state, *(shard.tag + name for name, _ in VALKEY_STATES.values()))
         ]
 
 

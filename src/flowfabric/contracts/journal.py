@@ -31,7 +31,7 @@ from flowfabric.contracts.limits import (
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
-JOURNAL_FORMAT: Final = 4
+JOURNAL_FORMAT: Final = 5
 """The format of the journals that this release begins. Compare a journal's format with a fixed one only."""
 FORMAT_3: Final = 3
 """The journal format that introduced the current branch names, start times of steps, and named arguments."""

@@ -1,13 +1,18 @@
 """The refusal of a store of an earlier format, when it is opened without its upgrade.
 
 An upgrade locks out the release that wrote the store, so a command that only reads opens a store with
-``upgrade=False``. Format 3 has the same records and index rows as format 4, and is then read as it is.
-Writing to it, and opening formats 1 and 2, are refused.
+``upgrade=False``. Formats 3 and 4 have the same records and index rows as format 5, and are then read as they
+are. Writing to them, and opening formats 1 and 2, are refused.
 """
 
 from __future__ import annotations
 
+from typing import Final
+
 from flowfabric import errors
+
+STORE_FORMAT: Final = 5
+"""The format of the stores that this release writes to."""
 
 
 def needs_upgrade(label: str) -> errors.StoreUnusable:

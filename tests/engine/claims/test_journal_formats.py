@@ -39,7 +39,8 @@ from flowfabric.testing.harness import INSTANCE, KIND, LANE, TTL_MS, WORKER
 from tests.stores.formats import KINDS, url_of
 
 WHO = {"worker_id": WORKER, "worker_instance_id": INSTANCE}
-CURRENT = {"journal_formats": frozenset({1, 2, 3, 4})}
+CURRENT = {"journal_formats": frozenset({1, 2, 3, 4, 5})}
+FORMAT_4 = {"journal_formats": frozenset({1, 2, 3, 4})}
 FORMAT_3 = {"encodings": frozenset({"json+arguments"})}
 FORMAT_2 = {}
 
@@ -148,11 +149,12 @@ WITHOUT_JOURNAL = [replayed_afresh, forked_at_the_start, held_back_before_its_ha
 @pytest.mark.parametrize(
     ("worker", "expected"),
     [
-        (CURRENT, 4),
+        (CURRENT, 5),
+        (FORMAT_4, 4),
         (FORMAT_3, 3),
         (FORMAT_2, 2),
         (FORMAT_3 | {"journal_formats": frozenset({2})}, 2),
-        ({"journal_formats": frozenset({4, 5})}, 4),
+        ({"journal_formats": frozenset({5, 6})}, 5),
     ],
 )
 async def test_a_journal_begins_in_the_latest_format_that_the_worker_and_the_engine_know(
@@ -172,7 +174,7 @@ async def test_a_worker_that_reads_only_later_formats_is_refused(bed):
 
 @pytest.mark.parametrize("kinds", [frozenset(), frozenset({KIND})], ids=["any kind", "its kind"])
 @pytest.mark.parametrize(
-    ("writer", "older"), [(CURRENT, FORMAT_3), (CURRENT, FORMAT_2), (FORMAT_3, FORMAT_2)]
+    ("writer", "older"), [(CURRENT, FORMAT_4), (CURRENT, FORMAT_3), (CURRENT, FORMAT_2), (FORMAT_3, FORMAT_2)]
 )
 @pytest.mark.parametrize("way", WITH_JOURNAL)
 async def test_an_older_worker_leaves_a_later_journal_to_those_that_read_it(bed, way, writer, older, kinds):
@@ -189,7 +191,7 @@ async def test_an_older_worker_leaves_a_later_journal_to_those_that_read_it(bed,
     )
 
 
-@pytest.mark.parametrize("older", [FORMAT_3, FORMAT_2])
+@pytest.mark.parametrize("older", [FORMAT_4, FORMAT_3, FORMAT_2])
 @pytest.mark.parametrize("way", WITH_JOURNAL)
 async def test_a_current_worker_continues_an_older_journal_in_its_format(bed, way, older):
     first = await begin(bed, older)
@@ -200,7 +202,7 @@ async def test_a_current_worker_continues_an_older_journal_in_its_format(bed, wa
     assert len(await claims(bed, older)) == 1
 
 
-@pytest.mark.parametrize(("writer", "other", "expected"), [(CURRENT, FORMAT_2, 2), (FORMAT_2, CURRENT, 4)])
+@pytest.mark.parametrize(("writer", "other", "expected"), [(CURRENT, FORMAT_2, 2), (FORMAT_2, CURRENT, 5)])
 @pytest.mark.parametrize("way", WITHOUT_JOURNAL)
 async def test_a_new_journal_has_the_format_of_its_own_worker(bed, way, writer, other, expected):
     await resumed(bed, await begin(bed, writer))
@@ -263,7 +265,7 @@ async def test_an_explanation_names_the_format_that_no_live_worker_reads(bed):
     await bed.execute(registering())
     found = await bed.execute(asking)
     assert found.code is WaitingReason.NO_CAPABLE_WORKER
-    assert "its journal, which has format 4" in found.sentence
+    assert "its journal, which has format 5" in found.sentence
     assert "FlowFabric" in found.would_change_it
     await bed.execute(registering(**CURRENT))
     assert (await bed.execute(asking)).code is WaitingReason.CLAIMABLE
@@ -325,10 +327,10 @@ async def test_a_low_level_claim_needs_the_format_of_the_journal(bed, way, claim
     execution = await bed.execution(execution_id)
     assert (execution.lease, execution.grant) == (None, None)
     await claim(bed, execution_id, CURRENT)
-    assert (await bed.execution(execution_id)).journal_format == 4
+    assert (await bed.execution(execution_id)).journal_format == 5
 
 
-@pytest.mark.parametrize(("writer", "other", "expected"), [(CURRENT, FORMAT_2, 2), (FORMAT_2, CURRENT, 4)])
+@pytest.mark.parametrize(("writer", "other", "expected"), [(CURRENT, FORMAT_2, 2), (FORMAT_2, CURRENT, 5)])
 @pytest.mark.parametrize("claim", [by_grant, by_lane, directly])
 @pytest.mark.parametrize("way", WITHOUT_JOURNAL)
 async def test_a_low_level_claim_begins_a_journal_in_its_format(bed, way, claim, *, writer, other, expected):
@@ -349,7 +351,7 @@ async def test_a_reclaim_grant_needs_the_format_of_the_journal(bed):
     execution_id = await revoked(bed, await begin(bed, CURRENT))
     refusal = await bed.unchanging(granting(IssueReclaimGrantArgs, execution_id))
     assert refusal == NotReclaimable(
-        execution_id=execution_id, detail="capability_mismatch: journal format 4"
+        execution_id=execution_id, detail="capability_mismatch: journal format 5"
     )
     await bed.execute(granting(IssueReclaimGrantArgs, execution_id, **CURRENT))
     ids = {"execution_id": execution_id, "lease_id": bed.new_id(), "attempt_id": bed.new_id()}

@@ -30,7 +30,6 @@ AS $body$
     INSERT INTO {schema}.reservation
     SELECT '', oid::text, 'infinity', '{}' FROM pg_catalog.pg_database WHERE datname = current_database();
 $body$;
-SELECT {schema}.mark_database();
 
 -- A promoted standby or a restored backup may lack commits whose numbers are known elsewhere, as cached versions
 -- and as cursors. So `state` records which server process and which copy of the table the counters belong to, and
@@ -175,7 +174,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.shift_clock(offset_ms bigint) RETURNS void
 LANGUAGE sql VOLATILE
 AS $body$
-    UPDATE {schema}.state SET clock_delta_ms = offset_ms;
+    UPDATE {schema}.state SET clock_lead_ms = offset_ms;
     SELECT pg_advisory_xact_lock(1181511496, pg_typeof(NULL::{schema}.tick)::oid::integer);
     UPDATE {schema}.pending_commit SET mark_ms = 0;
     UPDATE {schema}.tick SET mark_ms = 0;

@@ -25,6 +25,7 @@ from flowfabric.stores.base import (
     readable_rows,
 )
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
+from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.stores.keys import (
     prefix_bounds,
     restored_key,
@@ -73,15 +74,20 @@ class Values(list[Any]):
         return f"${len(self)}"
 
 
+_OFFSET_COLUMNS: Final = {3: "clock_skew_ms", 4: "clock_delta_ms", 5: "clock_lead_ms"}
+"""The name of the clock offset's column in each store format."""
+_FIRST_MARKED_FORMAT: Final = 4
+
+
 class Statements:
     """The statements that read and write the tables of one PostgreSQL schema.
 
     Args:
         schema: the quoted name of the schema.
-        is_format_3: whether the schema was left in format 3. Only the statements that read work then.
+        store_format: the schema's format. In an earlier format, only the statements that read work.
     """
 
-    def __init__(self, schema: str, *, is_format_3: bool = False) -> None:
+    def __init__(self, schema: str, *, store_format: int = STORE_FORMAT) -> None:
         self.schema = schema
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
         # Read the newest `tick` row by scanning the index backwards. Dead row versions have lower numbers, so
@@ -89,8 +95,9 @@ class Statements:
         tick = f"(SELECT * FROM {schema}.tick ORDER BY number DESC LIMIT 1)"
         now = f"FROM {tick} AS tick, {schema}.state"
         later_marks = f"SELECT max(mark_ms) FROM {schema}.pending_commit WHERE mark_ms > tick.mark_ms"
-        offset = "clock_skew_ms" if is_format_3 else "clock_delta_ms"
-        is_current = _IS_CURRENT if is_format_3 else f"({_IS_CURRENT} AND {schema}.has_database_mark())"
+        offset = _OFFSET_COLUMNS[store_format]
+        has_mark = store_format >= _FIRST_MARKED_FORMAT
+        is_current = f"({_IS_CURRENT} AND {schema}.has_database_mark())" if has_mark else _IS_CURRENT
         times = f"greatest(mark_ms, ({later_marks})), {offset}, {_CLOCK_MS}"
         pending = f"FROM {schema}.pending_commits(next_xid, open_xids)"
         has_pending_events = f"EXISTS (SELECT {pending} WHERE has_events OFFSET 0)"
@@ -113,7 +120,7 @@ class Statements:
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
-        self.write_commit: Final = f"SELECT * FROM {schema}.commit_records($1::text::jsonb, $2)"
+        self.write_commit: Final = f"SELECT * FROM {schema}.apply_records($1::text::jsonb, $2)"
         # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
         # clock is read after the records.
         clock = f"SELECT NULL, NULL, NULL, {times}, {is_current} {now}"

@@ -22,7 +22,7 @@ Tables and functions:
   and the highest version that was removed. Its row is replaced instead of updated. The newest row is then
   always at the top of the index, even while a long transaction such as a dump keeps old rows alive.
 - ``pending_commit`` holds the commits that are not in the log yet; see ``log.sql``.
-- The function ``commit_records`` applies a whole commit in one statement; see ``commits.sql``.
+- The function ``apply_records`` applies a whole commit in one statement; see ``commits.sql``.
 
 Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are stored with the partition tag at
 the end (see ``stores/keys.py``).
@@ -38,7 +38,7 @@ import asyncpg
 import msgspec
 
 from flowfabric import errors
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.tables import MOVE_EXECUTIONS
 
@@ -222,11 +222,25 @@ DROP FUNCTION IF EXISTS {schema}.commit_changes, {schema}.skip_lost_numbers, {sc
 # The renamed column fails every load of an older FlowFabric version, and a commit that is already waiting for
 # the migration. The renamed function fails its later commits, which may need no load. The functions are then
 # replaced instead of dropped, so that roles keep their rights.
+# The new row is the database's mark (see `log.sql`). No later migration may set it: that would hide a crash
+# recovery or a copy.
 _FORMAT_4: Final = """
 ALTER TABLE {schema}.state RENAME clock_skew_ms TO clock_delta_ms;
 DO $body$ BEGIN
     ALTER FUNCTION {schema}.apply_changes RENAME TO commit_records;
 EXCEPTION WHEN undefined_function THEN  -- only stores that were in format 3 have it
+END $body$;
+INSERT INTO {schema}.reservation
+SELECT '', oid::text, 'infinity', '{}' FROM pg_catalog.pg_database WHERE datname = current_database()
+ON CONFLICT DO NOTHING;
+"""
+
+# The column and the function are renamed again, for the same reasons.
+_FORMAT_5: Final = """
+ALTER TABLE {schema}.state RENAME clock_delta_ms TO clock_lead_ms;
+DO $body$ BEGIN
+    ALTER FUNCTION {schema}.commit_records RENAME TO apply_records;
+EXCEPTION WHEN undefined_function THEN  -- only stores that were in format 3 or 4 have it
 END $body$;
 """
 
@@ -275,12 +289,16 @@ MIGRATIONS: Final = (
         replaced="4b355523cbf56f892eef3fe6ef9a0d121738ed9f22d3a2b62e488299dae3157f",
     ),
     Migration(
-        9, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4 + _FUNCTIONS
+        9,
+        "format 4: journal entries with roles, which older programs would drop",
+        _FORMAT_4,
+        replaced="de88bf415d61b5957175cf18d63ca094b617e5de66cb5423292abb22456a8dc4",
     ),
+    Migration(10, "format 5: records of retries that older programs would misread", _FORMAT_5 + _FUNCTIONS),
 )
 
-FORMAT_3_MIGRATIONS: Final = 8
-"""The number of migrations that a schema of format 3 has."""
+_READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, len(MIGRATIONS): STORE_FORMAT}
+"""The formats that can be read without an upgrade, by the number of applied migrations."""
 
 # Running processes lock these two tables in either order. Waiting for one while holding the other could
 # deadlock, so release the first whenever the second is not free in time.
@@ -332,17 +350,17 @@ async def pending(settings: Settings) -> list[Migration]:
         return await _pending(connection, settings, MIGRATIONS)
 
 
-async def is_format_3(connections: Connections) -> bool:
-    """Return whether the schema has format 3, as opposed to being current or new.
+async def readable_format(connections: Connections) -> int:
+    """Return the schema's format, which is the current one if the schema is new.
 
     Raises:
-        StoreUnusable: the schema has another format.
+        StoreUnusable: the schema cannot be read without an upgrade.
     """
     async with connections.use() as connection:
         applied = len(MIGRATIONS) - len(await _pending(connection, connections.settings, MIGRATIONS))
-    if applied not in (0, FORMAT_3_MIGRATIONS, len(MIGRATIONS)):
+    if applied not in _READABLE_FORMATS:
         raise needs_upgrade(connections.settings.label)
-    return applied == FORMAT_3_MIGRATIONS
+    return _READABLE_FORMATS[applied]
 
 
 def created_at(schema: str) -> str:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A commit is one statement, a call of the function ``commit_records``. It locks the keys that it changes or
+- A commit is one statement, a call of the function ``apply_records``. It locks the keys that it changes or
   relies on, including absent keys (see ``locks``), so commits on different records reach the disk together.
 - Because a commit is one statement, a slow, waiting or stopped client never holds a lock.
 - A commit waits only briefly for an application's open transaction, and then raises ``Held``.
@@ -25,7 +25,7 @@ from flowfabric import errors
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_keys, stored_prefix_bounds
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
@@ -43,8 +43,8 @@ from flowfabric.stores.postgres.schema import (
     MIGRATIONS,
     created_at,
     has_own_functions,
-    is_format_3,
     migrate_schema,
+    readable_format,
     renamed_schema,
 )
 from flowfabric.stores.postgres.settings import CONNECTIONS_MAX, TIMEOUT_MS, Settings
@@ -129,7 +129,8 @@ class PostgresStore(PackedLog):
         self._required_level = required_level
         self._allow_clock_offset = allow_clock_offset
         self._upgrade = upgrade
-        self._is_format_3 = self._waits_for_standby = False
+        self._format = STORE_FORMAT
+        self._waits_for_standby = False
         self._statements = Statements(quoted(schema))
         self._connections = Connections(self.settings)
         self._merged_reads: MergedReads | None = None
@@ -160,8 +161,8 @@ class PostgresStore(PackedLog):
         warn_of_risks(self.settings)
         await self._connections.open()
         durability = await self._attest(self._required_level)
-        self._is_format_3 = not self._upgrade and await is_format_3(self._connections)
-        if not self._is_format_3:
+        self._format = STORE_FORMAT if self._upgrade else await readable_format(self._connections)
+        if self._format == STORE_FORMAT:
             await migrate_schema(self._connections)
         schema = self.settings.schema
         ((is_own, self._created_at),) = await self._connections.fetch(
@@ -169,7 +170,7 @@ class PostgresStore(PackedLog):
         )
         if not is_own:
             raise renamed_schema(self.settings)
-        self._statements = Statements(quoted(self.settings.schema), is_format_3=self._is_format_3)
+        self._statements = Statements(quoted(self.settings.schema), store_format=self._format)
         await self._require_no_clock_offset()
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
         self._commit_permits = asyncio.Semaphore(COMMITS_AT_ONCE)
@@ -381,7 +382,7 @@ class PostgresStore(PackedLog):
         return 0
 
     async def commit(self, commit: Commit) -> int:
-        if self._is_format_3:
+        if self._format < STORE_FORMAT:
             raise needs_upgrade(self.settings.label)
         if not commit.takes:
             return await self._write(commit)
@@ -433,7 +434,7 @@ class PostgresStore(PackedLog):
         return await self._fetch(self._statements.write_commit, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
-        if self._is_format_3:
+        if self._format < STORE_FORMAT:
             raise needs_upgrade(self.settings.label)
         await self._fetch(*self._statements.rewrite_entries(rewrites, trimmed, upto))
 

@@ -16,8 +16,7 @@ from flowfabric.stores.sqlite.identity import FileIdentity, log_bytes, require_o
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.records import read_state
 from flowfabric.stores.sqlite.schema import (
-    FORMAT_3_MIGRATIONS,
-    FORMAT_3_VIEW,
+    EARLIER_VIEWS,
     MIGRATIONS,
     Migration,
     check_ownership,
@@ -110,7 +109,7 @@ class OpenFile:
         writer: the only connection that writes and checkpoints.
         reader: the connection for reads while the writer commits. None for an in-memory database.
         scan_reader: the connection for long reads, which run in a thread. None for an in-memory database.
-        is_format_3: whether the file was left in format 3, and so can only be read.
+        is_earlier_format: whether the file was left in an earlier format, and so can only be read.
         replaced: the error that all operations raise once the database file has been replaced.
     """
 
@@ -123,19 +122,18 @@ class OpenFile:
         self._lock = FileLock(path, settings.driver) if in_file else None
         self.replaced: errors.StoreReplaced | None = None
         try:
-            self.writer, self._identity, self.is_format_3 = _open_writer(settings, self._lock)
+            self.writer, self._identity, view = _open_writer(settings, self._lock)
         except BaseException:
             self._release_lock()
             raise
+        self.is_earlier_format = view is not None
         try:
             self.durability = _attest(self.writer, settings)
             if not settings.allow_clock_offset:
                 _require_no_clock_offset(self.writer, path)
             if in_file:
-                self.reader = _open_reader(settings, busy_timeout_ms=0, is_format_3=self.is_format_3)
-                self.scan_reader = _open_reader(
-                    settings, busy_timeout_ms=settings.busy_timeout_ms, is_format_3=self.is_format_3
-                )
+                self.reader = _open_reader(settings, busy_timeout_ms=0, view=view)
+                self.scan_reader = _open_reader(settings, busy_timeout_ms=settings.busy_timeout_ms, view=view)
         except BaseException:
             self.close()
             raise
@@ -194,10 +192,13 @@ class OpenFile:
             self._lock.release()
 
 
-def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection, FileIdentity | None, bool]:
+def _open_writer(
+    settings: Settings, lock: FileLock | None
+) -> tuple[Connection, FileIdentity | None, str | None]:
     """Open the write connection.
 
-    Also return the file's identity (None for an in-memory database), and whether it was left in format 3.
+    Also return the file's identity (None for an in-memory database), and its entry of ``EARLIER_VIEWS`` if it
+    was left in an earlier format.
     """
     path = settings.path
     identity = None
@@ -205,8 +206,9 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
         require_own_log(path, settings.driver, lock)
     connection = settings.driver.connect(path)
     try:
-        is_format_3 = not settings.upgrade and _is_format_3(connection, path)
-        migrate_connection(connection, path, MIGRATIONS[:FORMAT_3_MIGRATIONS] if is_format_3 else MIGRATIONS)
+        count = len(MIGRATIONS) if settings.upgrade else _migrations_without_upgrade(connection, path)
+        view = EARLIER_VIEWS.get(count)
+        migrate_connection(connection, path, MIGRATIONS[:count])
         for pragma in (
             f"synchronous = {settings.synchronous}",
             # On macOS, SQLite flushes the drive's cache only if the two fullfsync pragmas are set. On other
@@ -220,8 +222,8 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
             "mmap_size = 0",
         ):
             rows_with_retry(connection, f"PRAGMA {pragma}", path)
-        if is_format_3:
-            rows_with_retry(connection, FORMAT_3_VIEW, path)
+        if view is not None:
+            rows_with_retry(connection, view, path)
         if lock is not None:
             identity = FileIdentity(path, connection)
             lock.note = str(identity)
@@ -231,19 +233,19 @@ def _open_writer(settings: Settings, lock: FileLock | None) -> tuple[Connection,
     except BaseException:
         connection.close()
         raise
-    return connection, identity, is_format_3
+    return connection, identity, view
 
 
-def _is_format_3(connection: Connection, path: str) -> bool:
-    """Return whether the file has format 3, as opposed to being current or new. Refuse other formats."""
+def _migrations_without_upgrade(connection: Connection, path: str) -> int:
+    """Return how many migrations the file has, or gets if it is new. Refuse a format that cannot be read."""
     check_ownership(connection, path)
     applied = len(MIGRATIONS) - len(pending_migrations(connection, path, MIGRATIONS))
-    if applied not in (0, FORMAT_3_MIGRATIONS, len(MIGRATIONS)):
+    if applied not in (0, *EARLIER_VIEWS, len(MIGRATIONS)):
         raise needs_upgrade(path)
-    return applied == FORMAT_3_MIGRATIONS
+    return applied or len(MIGRATIONS)
 
 
-def _open_reader(settings: Settings, *, busy_timeout_ms: int, is_format_3: bool) -> Connection:
+def _open_reader(settings: Settings, *, busy_timeout_ms: int, view: str | None) -> Connection:
     """Open a read-only connection that never checkpoints."""
     connection = settings.driver.connect(settings.path, read_only=True)
     try:
@@ -255,8 +257,8 @@ def _open_reader(settings: Settings, *, busy_timeout_ms: int, is_format_3: bool)
             "mmap_size = 0",
         ):
             rows_with_retry(connection, f"PRAGMA {pragma}", settings.path)
-        if is_format_3:
-            rows_with_retry(connection, FORMAT_3_VIEW, settings.path)
+        if view is not None:
+            rows_with_retry(connection, view, settings.path)
         rows_with_retry(connection, "PRAGMA query_only = 1", settings.path)
     except BaseException:
         connection.close()

@@ -171,9 +171,13 @@ ALTER TABLE state RENAME COLUMN clock_mark_ms TO clock_peak_ms;
 ALTER TABLE state ADD COLUMN notices TEXT NOT NULL DEFAULT '';
 """
 
-# The column is renamed again, for the same reason.
+# Each later format renames the column again, for the same reason.
 _FORMAT_4: Final = """
 ALTER TABLE state RENAME COLUMN clock_peak_ms TO clock_latest_ms;
+"""
+
+_FORMAT_5: Final = """
+ALTER TABLE state RENAME COLUMN clock_latest_ms TO clock_highest_ms;
 """
 
 MIGRATIONS: Final = (
@@ -184,12 +188,16 @@ MIGRATIONS: Final = (
     Migration(5, "small flows in one record, which older programs cannot read", "SELECT 1;"),
     Migration(6, "format 3: journals and rollbacks that older programs would get wrong", _FORMAT_3),
     Migration(7, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4),
+    Migration(8, "format 5: records of retries that older programs would misread", _FORMAT_5),
 )
 
 FORMAT_3_MIGRATIONS: Final = 6
 """The number of migrations that a file of format 3 has."""
-FORMAT_3_VIEW: Final = "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_latest_ms FROM main.state"
-"""The statement that lets one connection read a file of format 3 as format 4, without changing the file."""
+EARLIER_VIEWS: Final = {
+    6: "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_highest_ms FROM main.state",
+    7: "CREATE TEMP VIEW state AS SELECT *, clock_latest_ms AS clock_highest_ms FROM main.state",
+}
+"""The statement that lets one connection read an earlier format as it is, by its number of migrations."""
 
 BACKUP_MARK: Final = "ff_backup"
 """The name of an empty table that marks a file as a backup, until a store first opens it."""

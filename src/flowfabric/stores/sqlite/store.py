@@ -405,7 +405,7 @@ class SqliteStore(PackedLog):
 
     async def _transact(self, write: Callable[[Connection], R]) -> R:
         """Run ``write`` in a write transaction and return its result."""
-        if self._file is not None and self._file.is_format_3:
+        if self._file is not None and self._file.is_earlier_format:
             raise needs_upgrade(self.path)
         file = await self._begin()
         try:

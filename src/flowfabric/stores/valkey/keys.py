@@ -22,9 +22,8 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
 
 SLOTS: Final = 16_384
-STATE: Final = "state_4"
+STATE: Final = "state_5"
 """The name of the key of a shard's state. Each store format has its own; see ``upgrade.py``."""
-FORMAT_3_STATE: Final = "shard_state"
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
 """The byte that terminates the scope name, which is the first part of an encoded index row.
@@ -100,14 +99,12 @@ class Shards:
     Args:
         prefix: the key prefix that separates this store from others in the same database.
         count: the number of shards.
-        is_format_3: whether the store was left in format 3, and so can only be read.
+        state: the name of each shard's state key. With that of an earlier format, the store is read-only.
     """
 
-    def __init__(self, prefix: str, count: int, *, is_format_3: bool = False) -> None:
-        self.is_format_3: Final = is_format_3
-        self.all: Final = [
-            Keys(prefix, shard, FORMAT_3_STATE if is_format_3 else STATE) for shard in range(count)
-        ]
+    def __init__(self, prefix: str, count: int, *, state: str = STATE) -> None:
+        self.is_earlier_format: Final = state != STATE
+        self.all: Final = [Keys(prefix, shard, state) for shard in range(count)]
         self.home: Final = self.all[0]
         self.is_single: Final = count == 1
 

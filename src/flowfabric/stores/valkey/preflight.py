@@ -10,19 +10,21 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import NOT_ALLOWED
 from flowfabric.stores.valkey.identity import info_fields, require_kind
-from flowfabric.stores.valkey.keys import FORMAT_3_STATE, STATE, Keys, Shards
+from flowfabric.stores.valkey.keys import STATE, Keys, Shards
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.settings import CLUSTER_SHARDS
 from flowfabric.stores.valkey.upgrade import (
     EARLIER_STATES,
     FORMAT_1_LAYOUT,
-    FORMAT_2_STATE,
-    FORMAT_3_LAYOUT,
+    FORMAT_4_LAYOUT,
+    FORMAT_4_STATE,
     LAYOUT,
+    READABLE_LAYOUTS,
+    STATES,
     mark_shards,
     move_state,
     upgrade,
@@ -203,13 +205,8 @@ async def prepare(
         # must still open on it so that running work can finish.
         shard_count = settings.shards or (CLUSTER_SHARDS if settings.cluster else 1)
         home, *others = Shards(settings.prefix, shard_count).all
-        # Read the layout again, because another process may have created and used the store meanwhile.
-        if (
-            is_durable
-            and any(await _read_field(client, others, "commits"))
-            and not await _read_layout(client)
-        ):
-            raise _missing_shard(settings, home, f"layout {LAYOUT} shards {shard_count}")
+        if is_durable:
+            await _require_unused(client, shard_count)
         await move_state(client, home)
         await mark_shards(client, others)
         if not is_durable:
@@ -224,19 +221,28 @@ async def prepare(
             f"the clock of {settings.label} was shifted by {stored.clock_offset_ms} ms in a test. "
             "Use a prefix that no test has used."
         )
-    shards = Shards(settings.prefix, stored.shards)
-    if stored.layout == LAYOUT:
-        marked = shards.all[1:] if is_durable else []
-        for shard, layout in zip(marked, await _read_field(client, marked, "layout"), strict=True):
-            if layout is None:
-                raise _missing_shard(settings, shard, f"layout {LAYOUT}")
-        return shards
-    if may_upgrade:
-        await upgrade(client, shards, stored.layout)
-        return shards
-    if (stored.state, stored.layout) != (FORMAT_3_STATE, FORMAT_3_LAYOUT):
+    if may_upgrade and stored.layout != LAYOUT:
+        await upgrade(client, Shards(settings.prefix, stored.shards), stored.layout)
+        stored = StoredLayout(STATE, LAYOUT, stored.shards, stored.clock_offset_ms)
+    if READABLE_LAYOUTS.get(stored.state) != stored.layout:
         raise needs_upgrade(settings.label)
-    return Shards(settings.prefix, stored.shards, is_format_3=True)
+    shards = Shards(settings.prefix, stored.shards, state=stored.state)
+    marked = shards.all[1:] if is_durable and stored.layout >= FORMAT_4_LAYOUT else []
+    for shard, layout in zip(marked, await _read_field(client, marked, "layout"), strict=True):
+        if layout is None:
+            raise _missing_shard(settings, shard, f"layout {stored.layout}")
+    return shards
+
+
+async def _require_unused(client: Client, shard_count: int) -> None:
+    """Raise ``StoreCorrupt`` if a store looks new only because its home shard is missing."""
+    for state in (STATE, FORMAT_4_STATE):
+        home, *others = Shards(client.settings.prefix, shard_count, state=state).all
+        # Read the layout again, because another process may have created and used the store meanwhile.
+        counters = await _read_field(client, others, "commits")
+        if any(counter and counter.isdigit() for counter in counters) and not await _read_layout(client):
+            fields = f"layout {READABLE_LAYOUTS[state]} shards {shard_count}"
+            raise _missing_shard(client.settings, home, fields)
 
 
 async def _read_field(client: Client, shards: Sequence[Keys], field: str) -> list[bytes | None]:
@@ -271,7 +277,7 @@ async def _read_layout(client: Client) -> StoredLayout | None:
         for state in EARLIER_STATES:
             with suppress(errors.StoreCorrupt):  # These keys have another type once they were moved.
                 stored = await read(state) or stored
-        for state in (FORMAT_2_STATE, FORMAT_3_STATE, STATE):
+        for state in STATES:
             stored = await read(state) or stored
     # The current layout number at an older key only locks out older versions, while a store is being created.
     if stored is None or (stored.layout == LAYOUT and stored.state != STATE):
@@ -332,4 +338,4 @@ async def _migrations(settings: Settings, *, apply: bool) -> tuple[str, ...]:
             return steps
         if apply:
             await upgrade(client, Shards(settings.prefix, stored.shards), stored.layout)
-        return *steps, "store format 4"
+        return *steps, f"store format {STORE_FORMAT}"

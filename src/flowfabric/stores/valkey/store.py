@@ -414,7 +414,7 @@ class ValkeyStore(PackedLog):
         return 0 if self._shards.is_single else self._shards.of_record(key).shard
 
     async def commit(self, commit: Commit) -> int | None:
-        if self._shards.is_format_3:
+        if self._shards.is_earlier_format:
             raise needs_upgrade(self.settings.label)
         if commit.takes and (self.settings.cluster or not self._shards.is_single):
             writing = self._write(msgspec.structs.replace(commit, takes=[]))
@@ -506,7 +506,7 @@ class ValkeyStore(PackedLog):
         return await self.load(keys)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
-        if self._shards.is_format_3:
+        if self._shards.is_earlier_format:
             raise needs_upgrade(self.settings.label)
         home = self._shards.home
         arguments: list[records.Argument] = [trimmed, upto]

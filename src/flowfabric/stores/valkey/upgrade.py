@@ -1,7 +1,7 @@
-"""Upgrade of a Valkey store from storage format 1, 2 or 3 to format 4. Records are not changed.
+"""Upgrade of a Valkey store from storage formats 1 to 4 to format 5. Records are not changed.
 
 First, each shard's state key is moved, so that an older FlowFabric version that is still running fails before
-it writes. Formats 2 and 3 need nothing more. Format 1 had one event stream per family and one index per kind
+it writes. Formats 2 to 4 need nothing more. Format 1 had one event stream per family and one index per kind
 of timer; these are converted in small atomic steps. The layout number is updated last, so the next process to
 open the store resumes an interrupted upgrade.
 """
@@ -9,12 +9,13 @@ open the store resumes an interrupted upgrade.
 from __future__ import annotations
 
 import logging
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, FLOW_RETENTION_SCOPE, RETENTION
 from flowfabric.stores.log import topics_of, unpack
-from flowfabric.stores.valkey.keys import FORMAT_3_STATE, row_member, scope_range
+from flowfabric.stores.valkey.keys import STATE, row_member, scope_range
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
 
 if TYPE_CHECKING:
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
 FORMAT_1_LAYOUT: Final = 2
 FORMAT_2_LAYOUT: Final = 5
 FORMAT_3_LAYOUT: Final = 6
-LAYOUT: Final = 7
+FORMAT_4_LAYOUT: Final = 7
+LAYOUT: Final = 8
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
 """The names that the key of a shard's state had in versions 2 and 3 of the key layout.
@@ -35,6 +37,12 @@ Renaming that key is the only way to stop older FlowFabric versions that are sti
 """
 FORMAT_2_STATE: Final = "shard"
 """The name that the key of a shard's state had in versions 4 and 5 of the key layout."""
+FORMAT_3_STATE: Final = "shard_state"
+FORMAT_4_STATE: Final = "state_4"
+STATES: Final = (FORMAT_2_STATE, FORMAT_3_STATE, FORMAT_4_STATE, STATE)
+"""The keys through which an upgrade moves a shard's state, in order."""
+READABLE_LAYOUTS: Final = {FORMAT_3_STATE: FORMAT_3_LAYOUT, FORMAT_4_STATE: FORMAT_4_LAYOUT, STATE: LAYOUT}
+"""The layouts that can be read without an upgrade, by their state keys."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
@@ -43,13 +51,13 @@ log = logging.getLogger("flowfabric.stores")
 
 async def move_state(client: Client, shard: Keys) -> None:
     """Move a shard's counters from any older state key to the current key, locking out older versions."""
-    # The counters pass through the key of format 3. A process of that format that starts meanwhile would
-    # otherwise find no counters, and take the store for a new one.
+    # The counters pass through the keys of formats 3 and 4. A process of those formats that starts meanwhile
+    # would otherwise find no counters, and take the store for a new one.
     format_3_state = shard.tag + FORMAT_3_STATE
     for name in EARLIER_STATES:
         await client.invoke(shard.slot, "move_state", [format_3_state, shard.tag + name], [])
-    await client.invoke(shard.slot, "retire_state", [format_3_state, shard.tag + FORMAT_2_STATE], [LAYOUT])
-    await client.invoke(shard.slot, "retire_state", [shard.state, format_3_state], [LAYOUT])
+    for older, newer in pairwise(STATES):
+        await client.invoke(shard.slot, "retire_state", [shard.tag + newer, shard.tag + older], [LAYOUT])
 
 
 async def upgrade(client: Client, shards: Shards, layout: int) -> None:
@@ -63,11 +71,13 @@ async def upgrade(client: Client, shards: Shards, layout: int) -> None:
         for shard in shards.all:
             await _move_rows(client, shard)
         await _move_events(client, shards.home)
-    await mark_shards(client, [*shards.all[1:], shards.home])
+    # The shards of format 4 have brought their marks along. Marking them again would hide a lost one.
+    unmarked = shards.all[1:] if layout < FORMAT_4_LAYOUT else []
+    await mark_shards(client, [*unmarked, shards.home])
 
 
 async def mark_shards(client: Client, shards: Iterable[Keys]) -> None:
-    """Write the current layout number to these shards, in order. A shard without it has been lost."""
+    """Write the current layout number to these shards, in order. A shard without any has been lost."""
     for shard in shards:
         await client.invoke(shard.slot, "set_layout", [shard.state], [LAYOUT])
 

@@ -1,4 +1,4 @@
-"""A store of format 3 is upgraded whole, and processes of that format can no longer write to it."""
+"""A store of format 3 or 4 is upgraded whole, and processes of that format can no longer write to it."""
 
 import asyncio
 from contextlib import closing
@@ -17,40 +17,48 @@ from flowfabric.stores.valkey.keys import Shards
 from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.dump import dump
 from flowfabric.testing.harness import Bed
-from tests import postgres
-from tests.stores.formats import KINDS, connect, format_marks, lower, url_of
+from tests import postgres, valkey
+from tests.stores.formats import KINDS, VALKEY_STATES, connect, format_marks, lower, url_of
 from tests.stores.postgres.sessions import until_blocked
 
 
-async def store_of_format_3(kind, folder):
+@pytest.fixture(params=[3, 4])
+def store_format(request):
+    return request.param
+
+
+async def earlier_store(kind, folder, store_format):
     url = url_of(kind, folder)
     async with Bed(store_for(url)) as bed:
         await bed.create()
-    await lower(url, 3)
+    await lower(url, store_format)
     return store_for(url)
 
 
-def test_the_migrations_of_format_3_keep_their_checksums():
+def test_the_migrations_of_earlier_formats_keep_their_checksums():
     assert sqlite_schema.MIGRATIONS[5].checksum.startswith("96f0a12f6ab0f740")
     assert postgres_schema.MIGRATIONS[7].checksum.startswith("4b355523cbf56f89")
+    assert sqlite_schema.MIGRATIONS[6].checksum.startswith("9352aebc6eb38ca4")
+    assert postgres_schema.MIGRATIONS[8].checksum.startswith("de88bf415d61b595")
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_work_in_a_store_of_format_3_continues(kind, tmp_path):
+async def test_work_in_an_earlier_store_continues(kind, tmp_path, store_format):
     url = url_of(kind, tmp_path)
     async with Bed(store_for(url)) as bed:
         running, waiting = await bed.start(), await bed.create()
         before, now_ms = await dump(bed.store), bed.clock.now_ms
-    await lower(url, 3)
+    await lower(url, store_format)
     async with Bed(store_for(url), clock=ManualClock(now_ms)) as bed:
         assert await dump(bed.store) == before
         await bed.complete(running)
         await bed.complete(await bed.claim(waiting))
 
 
-async def test_sqlite_fails_the_loads_and_commits_of_a_running_format_3_process(tmp_path):
-    store = await store_of_format_3("sqlite", tmp_path)
-    statements = "SELECT clock_peak_ms FROM state", "UPDATE state SET clock_peak_ms = 1"
+async def test_sqlite_fails_the_loads_and_commits_of_a_running_older_process(tmp_path, store_format):
+    store = await earlier_store("sqlite", tmp_path, store_format)
+    column = {3: "clock_peak_ms", 4: "clock_latest_ms"}[store_format]
+    statements = f"SELECT {column} FROM state", f"UPDATE state SET {column} = 1"  # noqa: S608 - literals
     with closing(apsw.Connection(store.path)) as older:
         for statement in statements:
             older.execute(statement).fetchall()
@@ -62,9 +70,12 @@ async def test_sqlite_fails_the_loads_and_commits_of_a_running_format_3_process(
 
 
 @pytest.mark.server
-async def test_postgres_fails_a_format_3_commit_that_waits_for_the_upgrade_and_all_later_ones(tmp_path):
-    store = await store_of_format_3("postgres", tmp_path)
-    commit = """SELECT apply_changes('{"lock_timeout_ms": 20000}', '')"""
+async def test_postgres_fails_an_older_commit_that_waits_for_the_upgrade_and_all_later_ones(
+    tmp_path, store_format
+):
+    store = await earlier_store("postgres", tmp_path, store_format)
+    function = {3: "apply_changes", 4: "commit_records"}[store_format]
+    commit = f"""SELECT {function}('{{"lock_timeout_ms": 20000}}', '')"""
     holder, older = await connect(store), await connect(store)
     await older.execute(commit)
     async with holder.transaction():
@@ -83,8 +94,8 @@ async def test_postgres_fails_a_format_3_commit_that_waits_for_the_upgrade_and_a
 
 
 @pytest.mark.server
-async def test_postgres_keeps_the_rights_to_its_functions(tmp_path):
-    store = await store_of_format_3("postgres", tmp_path)
+async def test_postgres_keeps_the_rights_to_its_functions(tmp_path, store_format):
+    store = await earlier_store("postgres", tmp_path, store_format)
     schema = store.settings.schema
     postgres.server().run(f"REVOKE ALL ON ALL FUNCTIONS IN SCHEMA {schema} FROM PUBLIC")
     await postgres_schema.migrate(store.settings)
@@ -97,35 +108,39 @@ async def test_postgres_keeps_the_rights_to_its_functions(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["valkey", "cluster"])
-async def test_valkey_fails_the_commits_of_a_running_format_3_process_in_every_shard(kind, tmp_path):
-    store = await store_of_format_3(kind, tmp_path)
+async def test_valkey_fails_the_commits_of_a_running_older_process_in_every_shard(
+    kind, tmp_path, store_format
+):
+    store = await earlier_store(kind, tmp_path, store_format)
     await store.open()
     await store.close()
     with closing(Client(store.settings)) as client:
         client.open()
         for shard in Shards(store.settings.prefix, store.settings.shards or 1).all:
             [[layout, commits]] = await client.read(
-                shard.slot, ("HMGET", shard.tag + "shard_state", "layout", "commits")
+                shard.slot, ("HMGET", shard.tag + VALKEY_STATES[store_format][0], "layout", "commits")
             )
-            assert (layout, commits.isdigit()) == (b"7", False)
+            assert (layout, commits.isdigit()) == (b"8", False)
 
 
 @pytest.mark.server
-async def test_a_new_valkey_store_shows_format_3_a_layout_that_it_refuses(tmp_path):
+async def test_a_new_valkey_store_shows_an_older_process_a_layout_that_it_refuses(tmp_path, store_format):
     async with Bed(store_for(url_of("valkey", tmp_path))) as bed:
         home = Shards(bed.store.settings.prefix, 1).home
-        assert await bed.store._client.read(home.slot, ("HGET", home.tag + "shard_state", "layout")) == [b"7"]
+        assert await bed.store._client.read(
+            home.slot, ("HGET", home.tag + VALKEY_STATES[store_format][0], "layout")
+        ) == [b"8"]
 
 
-@pytest.mark.parametrize("calls", [4, 7, 8, 16])
+@pytest.mark.parametrize("calls", [4, 5, 9, 10, 20])
 @pytest.mark.server
-async def test_an_interrupted_upgrade_of_a_cluster_is_resumed(calls, tmp_path, monkeypatch):
+async def test_an_interrupted_upgrade_of_a_cluster_is_resumed(calls, tmp_path, store_format, monkeypatch):
     url, invoke, made = url_of("cluster", tmp_path), Client.invoke, []
     async with Bed(store_for(url)) as bed:
         for partition in range(4):
             await bed.create(execution_id=bed.new_execution_id(partition))
         before, commits, now_ms = await dump(bed.store), await bed.store._commits(), bed.clock.now_ms
-    await lower(url, 3)
+    await lower(url, store_format)
 
     async def breaking(client, *arguments):
         made.append(await invoke(client, *arguments))
@@ -141,8 +156,8 @@ async def test_an_interrupted_upgrade_of_a_cluster_is_resumed(calls, tmp_path, m
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_store_that_was_opened_without_its_upgrade_refuses_writes(kind, tmp_path):
-    await store_of_format_3(kind, tmp_path)
+async def test_a_store_that_was_opened_without_its_upgrade_refuses_writes(kind, tmp_path, store_format):
+    await earlier_store(kind, tmp_path, store_format)
     url = url_of(kind, tmp_path)
     before = await format_marks(url)
     async with Bed(store_for(url, upgrade=False)) as bed:
@@ -161,8 +176,8 @@ async def error_of(call):
 
 
 @pytest.mark.server
-async def test_a_postgres_role_that_may_not_upgrade_is_told_to_migrate(tmp_path):
-    store = await store_of_format_3("postgres", tmp_path)
+async def test_a_postgres_role_that_may_not_upgrade_is_told_to_migrate(tmp_path, store_format):
+    store = await earlier_store("postgres", tmp_path, store_format)
     role = schema = store.settings.schema
     postgres.server().run(
         f"CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA {schema} TO {role}; "
@@ -181,15 +196,45 @@ async def test_a_postgres_role_that_may_not_upgrade_is_told_to_migrate(tmp_path)
 
 @pytest.mark.server
 async def test_a_valkey_user_without_access_to_the_data_is_told_that_migrate_left_the_format(
-    spare, tmp_path, caplog
+    spare, tmp_path, store_format, caplog
 ):
     url = spare.url(prefix="ff")
     async with Bed(store_for(url)) as bed:
         await bed.create()
-    await lower(url, 3)
+    await lower(url, store_format)
     before = await format_marks(url)
     spare.ask("ACL", "SETUSER", "deployer", "on", ">secret", "resetkeys", "+@all")
     settings = store_for(url.replace("valkey://", "valkey://deployer:secret@")).settings
     assert await valkey_store.migrate(settings) == ()
     assert "may not read the store" in caplog.text
     assert await format_marks(url) == before
+
+
+@pytest.mark.slow
+@pytest.mark.server
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_an_upgrade_of_postgres_hides_no_crash_recovery(tmp_path, has_crashed):
+    store = await earlier_store("postgres", tmp_path, 4)
+    if has_crashed:
+        postgres.server().run(f"TRUNCATE {store.settings.schema}.reservation")
+    async with Bed(store) as bed:
+        await bed.create()
+        assert (await store.last_event() > 2**32) == has_crashed
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("upgrade", [False, True])
+@pytest.mark.parametrize("lost", [0, 2])
+async def test_an_upgrade_of_valkey_hides_no_lost_shard(tmp_path, lost, upgrade):
+    server, prefix = valkey.server(), valkey.prefix_of(tmp_path)
+    url = server.url(prefix=prefix, shards=4)
+    async with Bed(store_for(url)) as bed:
+        execution_id = await bed.create(execution_id=bed.new_execution_id(1))
+    await lower(url, 4)
+    assert server.ask("DEL", Shards(prefix, 4).all[lost].tag + "state_4") == b":1"
+    for _ in range(2):
+        with pytest.raises(errors.StoreCorrupt, match=f"lacks shard {lost}") as refusal:
+            await store_for(url, upgrade=upgrade).open()
+    server.ask(*refusal.value.message.split("`")[1].split())
+    async with Bed(store_for(url)) as bed:
+        assert await bed.execution(execution_id)
