@@ -97,7 +97,7 @@ class Role(StrEnum):
     CLEANUP = "cleanup"
     """The fact that the waits and children of a failed call were closed and cancelled."""
     FAILED_CLEANUP = "failed_cleanup"
-    """The fact that a call was a failed attempt's reaction to its failure, and the call's fingerprint."""
+    """The fact that a call was a failed attempt's reaction to its failure. Only format 4 has it."""
     DEADLINE = "deadline"
     """The time at which a wait times out."""
     RESTART = "restart"
@@ -139,6 +139,8 @@ class Role(StrEnum):
     """The state of the execution's lock as the handler has read it, for a rollback."""
     DECODED = "decoded"
     """An input or a signal as its validators and ``__post_init__`` have left it in the first run."""
+    LEFTOVERS = "leftovers"
+    """The calls that failed attempts have made after their failures, and those that retries have reused."""
 
 
 SUFFIXES: Final = {
@@ -166,7 +168,9 @@ SUFFIXES: Final = {
 }
 """The attachments, with the suffixes of their names."""
 
-RUN_FACTS: Final = frozenset({Role.ORDER, Role.TIMER, Role.INTERRUPTION, Role.STATE_COPY, Role.DECODED})
+RUN_FACTS: Final = frozenset(
+    {Role.ORDER, Role.TIMER, Role.INTERRUPTION, Role.STATE_COPY, Role.DECODED, Role.LEFTOVERS}
+)
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
 
 REQUIRED: Final = CALLS - {Role.SLEEP, Role.WAIT, Role.RUN_CALL, Role.NOTES, Role.TAGS}
@@ -200,6 +204,8 @@ KINDS: Final = (
 ORDER_PREFIX: Final = "flowfabric order "
 INTERRUPTION_NAME: Final = "left at work"
 STATE_COPY_SUFFIX: Final = "[0] copy"
+LEFTOVERS_NAME: Final = f"flowfabric leftovers{STATE_COPY_SUFFIX}"
+"""A user's name with this suffix is escaped, so none can equal it."""
 GROUP_STOP_SUFFIX: Final = " stop"
 """The suffix of the event, not an entry, at which a group has stopped waiting for its members' steps."""
 

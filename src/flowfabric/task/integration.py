@@ -22,6 +22,7 @@ from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import ReturnedFailures
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
+from flowfabric.task.matching.call_values import Opaque
 from flowfabric.task.matching.fingerprints import digest_of, set_purpose
 from flowfabric.task.matching.turns import Turns
 from flowfabric.task.matching.variants import Nature, Traits, Variant, Variants
@@ -198,7 +199,8 @@ class LibraryStep:
         self._runtime, self._journal = runtime, runtime.journal
         self._branch = self._journal.branch()
         self._is_checked = self._branch.is_calling and not self._branch.is_in_step
-        self._key = self._journal.next_key(name, alike=alike, fingerprint=digest_of, arguments=[alike])
+        self._values = Opaque(alike)
+        self._key = self._journal.next_key(name, alike=alike, fingerprint=digest_of, arguments=self._values)
         self._failure: Failure | None = None
 
     def recorded(self, returns: type[T]) -> T | BaseException | None:
@@ -230,6 +232,7 @@ class LibraryStep:
             return await function()
 
         call = self._journal.call(self._key)
+        call.arguments = self._values
         try:
             result: T = await run_step(
                 self._runtime, self._key, functools.partial(step, fingerprint), call=call

@@ -26,8 +26,8 @@ from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
-from flowfabric.task.matching.bound_values import Sources
 from flowfabric.task.matching.matcher import Matcher
+from flowfabric.task.matching.sources import Sources
 from flowfabric.task.state import RunState
 
 if TYPE_CHECKING:

@@ -29,6 +29,7 @@ from flowfabric.reruns.branches import BranchingRun, current_branch
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
 from flowfabric.worker.invocation import arguments_of, with_named_input
+from flowfabric.worker.rehearsal import READS
 from flowfabric.worker.runner import Runner
 from flowfabric.worker.slots import Slots
 
@@ -41,8 +42,6 @@ if TYPE_CHECKING:
     from flowfabric.handlers.carried import CarriedVariables
     from flowfabric.handlers.dependencies import Dependency
 
-READS: Final = ("Describe", "Get", "List", "Observe", "Read", "ServerTime")
-"""The name prefixes of read-only commands."""
 PATIENCE_S: Final = 30.0
 """How long a handler's code outside of steps may take in a dry run."""
 GRACE_S: Final = 1.0

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.deployment import StepTracing
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.leases.engine import LeasedEngine
+    from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
     from flowfabric.task.processes import ProcessPool
     from flowfabric.task.runtime import Runtime
     from flowfabric.worker.dependencies import Providers
@@ -77,6 +78,7 @@ class Invocation:
         leased: the engine, which always has the run's current lease.
         slot: the handler's slot on the worker.
         entries: the journal entries of earlier runs.
+        rehearsal: the rehearsal that has preceded this call, or that this call is.
 
     Attributes:
         runtime: the runtime behind the handler's task, while the handler runs. None if it needs none.
@@ -103,8 +105,10 @@ class Invocation:
         leased: LeasedEngine,
         slot: Slot,
         entries: Sequence[JournalEntry],
+        *,
+        rehearsal: Rehearsal | None = None,
     ) -> None:
-        self.handler, self.leased = handler, leased
+        self.handler, self.leased, self._rehearsal = handler, leased, rehearsal
         self._worker, self._slot, self._entries = worker, slot, entries
 
     async def run(self) -> Outcome:
@@ -217,8 +221,8 @@ class Invocation:
                 if self.leased.has_codecs and self.leased.hides_values:
                     await self.leased.load_fingerprint_key()
                 runtime.arguments, runtime.dependencies = kept, self._provided
-                for name, value in () if is_new else kept.items():
-                    runtime.matcher.note_received(value, handler.parameters.known_type_of(name))
+                if not is_new:
+                    runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
                 run.run_calls = JournalledCalls(runtime)
             if claim.rollback is not None:

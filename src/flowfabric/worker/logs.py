@@ -15,7 +15,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.engine.outages import current_guard
-from flowfabric.reruns.branches import active_branch
+from flowfabric.reruns.branches import Branch, active_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.hooks import executor_caller
 from flowfabric.task.leases.engine import LeasedEngine
@@ -52,11 +52,14 @@ def stop_capture(user: object) -> None:
 
 
 def _capturing(inner: Callable[[logging.Logger, logging.LogRecord], None]) -> Callable[..., None]:
-    keep = _keep
+    owner_of = _owner
 
     def call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
-        inner(logger, record)
-        keep(record)
+        leased, branch = owner_of()
+        if leased is None or not leased.mutes_logs:
+            inner(logger, record)
+            if leased is not None and branch is not None:
+                leased.keep_log(record, branch)
 
     # Log handlers such as loguru's take the first frame outside `logging` for the record's origin. So this
     # frame has the file and the globals of that module.
@@ -64,18 +67,18 @@ def _capturing(inner: Callable[[logging.Logger, logging.LogRecord], None]) -> Ca
     return FunctionType(code, vars(logging), closure=call_handlers.__closure__)
 
 
-def _keep(record: logging.LogRecord) -> None:
-    """Pass a record to the run whose handler has logged it, if there is one."""
+def _owner() -> tuple[LeasedEngine | None, Branch | None]:
+    """Return the run in which the current code logs, and its branch if that code is the handler's own."""
     branch, guard = active_branch.get(), current_guard.get()
     # Inside a call of `Task`, only the engine's code and its drivers are running.
     is_in_call = current_call.get() is not None
     if branch is None or (THREADS_INHERIT_CONTEXT and _is_in_inherited_context()):
         thread_id, context = executor_caller.get() or (None, None)
-        if context is None or thread_id != threading.get_ident():
-            return
-        branch, guard, is_in_call = context.get(active_branch), context.get(current_guard), False
-    if branch is not None and not (branch.run.is_over or is_in_call) and isinstance(guard, LeasedEngine):
-        guard.keep_log(record, branch)
+        branch = None
+        if context is not None and thread_id == threading.get_ident():
+            branch, guard, is_in_call = context.get(active_branch), context.get(current_guard), False
+    is_own = branch is not None and not (branch.run.is_over or is_in_call)
+    return guard if isinstance(guard, LeasedEngine) else None, branch if is_own else None
 
 
 def _is_in_inherited_context() -> bool:

@@ -24,6 +24,7 @@ from flowfabric.reruns import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
+from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.invocation import Invocation, WorkerContext, with_named_input
@@ -32,6 +33,7 @@ from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.keys import settle_keys
 from flowfabric.worker.logs import start_capture, stop_capture
 from flowfabric.worker.outcomes import Failed, HandedOver, HeldBack, Outcome, hand_back, outcome_of, report
+from flowfabric.worker.rehearsal import rehearse
 from flowfabric.worker.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
@@ -263,36 +265,46 @@ class Runner:
             # A handler needs a task of its own to stay in memory. Most first runs never wait or stay short,
             # so only later runs get one, and a run that grows long under its first lease is re-run once.
             is_candidate = entries or handler.resident or not self.cache.limits.min_entries
-            resident = self._start_resident(handler, lease, slot, entries, copy) if is_candidate else None
-        if resident is None:
-            outcome = await Invocation(self._worker, handler, leased, slot, entries).run()
+            outcome = await (
+                self._rerun(handler, leased, slot, entries, copy)
+                if is_candidate
+                else Invocation(self._worker, handler, leased, slot, entries).run()
+            )
         else:
             outcome = await resident.follow()
         if lease.is_cached and isinstance(outcome, CompleteExecutionArgs):
             self.cache.discard(claim.execution_id)
         return outcome
 
-    def _start_resident(
+    async def _rerun(
         self,
         handler: Handler[..., Any],
-        lease: Lease,
+        leased: LeasedEngine,
         slot: Slot,
         entries: Sequence[JournalEntry],
         copy: JournalCopy | None,
-    ) -> Resident | None:
-        """Start the handler in a task of its own if it may stay in memory. Otherwise return None."""
-        worker, limits = self._worker, self.cache.limits
+    ) -> Outcome:
+        """Call the handler after any rehearsal that is due, in a task of its own if it may stay in memory."""
+        worker, lease = self._worker, leased.lease
+        rehearsal = Rehearsal.due(entries, lease.claim) if handler.takes_task else None
+        if rehearsal is not None:
+            failed = await rehearse(
+                rehearsal, worker, handler, leased, slot=slot, outage=self._outage, entries=entries
+            )
+            if failed is not None:
+                return failed
+        limits = self.cache.limits
         keeps_handlers = limits.residents and limits.journal_bytes and not worker.broken_hooks
         if not (keeps_handlers and may_reside(handler, lease.claim, worker.providers)):
-            return None
+            return await Invocation(worker, handler, leased, slot, entries, rehearsal=rehearsal).run()
         own = LeasedEngine(self._engine, self._namespace, lease, self._outage)
-        return Resident(
-            Invocation(worker, handler, own, slot, entries),
+        return await Resident(
+            Invocation(worker, handler, own, slot, entries, rehearsal=rehearsal),
             copy or JournalCopy(lease.claim.generation, entries),
             providers=worker.providers,
             limits=limits,
             admit=self.cache.admit,
-        )
+        ).follow()
 
     async def _resume(self, resident: Resident, lease: Lease, leased: LeasedEngine, slot: Slot) -> bool:
         """Continue a paused handler under a new lease, or else evict it. Return whether it continues."""

@@ -17,7 +17,7 @@ from tests.simulations import everywhere
 from tests.task.matching.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("is_format_4")]
 
 
 class Channel:
@@ -49,14 +49,21 @@ def call(function):
     return function()
 
 
-async def is_held_back(sim, run):
+async def end_of(sim, run):
     await sim.advance(600)
-    return "unknown whether" in await why(sim, run)
+    return "held back" if "unknown whether" in await why(sim, run) else await run.state()
+
+
+def expected(calls, *, has_changed, is_format_4):
+    """Return the outcome and the calls: a changed call runs again, but in format 4 it is held back."""
+    if has_changed and is_format_4:
+        return "held back", calls[:1]
+    return "completed", calls[: 1 + has_changed]
 
 
 @pytest.mark.parametrize("how", STORE)
 @pytest.mark.parametrize("has_changed", [False, True])
-async def test_a_closure_over_changed_data_is_held_back(ff, sim, did, how, has_changed):
+async def test_a_closure_over_changed_data_is_another_call(ff, sim, did, *, how, has_changed, is_format_4):
     charge = failing(1)
 
     @ff.handler(retries=1)
@@ -68,9 +75,7 @@ async def test_a_closure_over_changed_data_is_held_back(ff, sim, did, how, has_c
             raise outcomes[0]
 
     run = await ff.submit(order)
-    assert await is_held_back(sim, run) is has_changed
-    assert (await run.state() == "completed") is not has_changed
-    assert did == [1]
+    assert (await end_of(sim, run), did) == expected([1, 2], has_changed=has_changed, is_format_4=is_format_4)
 
 
 async def test_a_part_of_a_record_that_the_closure_does_not_use_may_change(ff, sim, did):
@@ -91,7 +96,9 @@ async def test_a_part_of_a_record_that_the_closure_does_not_use_may_change(ff, s
 @SHAPES
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("second", ["ops", "customer"])
-async def test_the_same_method_of_another_object_is_held_back(ff, sim, did, *, shape, is_shared, second):
+async def test_the_same_method_of_another_object_is_another_call(
+    ff, sim, did, *, shape, is_shared, second, is_format_4
+):
     charge, ops, customer = failing(1), Channel(did, "ops"), Channel(did, "customer")
 
     @ff.handler(retries=1)
@@ -102,17 +109,17 @@ async def test_the_same_method_of_another_object_is_held_back(ff, sim, did, *, s
         await task.step("notify", channels[second].send, 7)
 
     run = await ff.submit(order)
-    assert await is_held_back(sim, run) is (second == "customer")
-    assert (await run.state() == "completed") is (second == "ops")
-    assert did == ["ops"]
+    assert (await end_of(sim, run), did) == expected(
+        ["ops", second], has_changed=second != "ops", is_format_4=is_format_4
+    )
 
 
 async def test_a_cleanup_with_a_new_client_in_each_attempt_runs_once(ff, sim, did):
-    charge, sessions = failing(1), iter(["first", "second"])
+    charge, sessions = failing(1), iter(["first"])
 
     @ff.handler(retries=1)
     async def order(task: Task):
-        channel = Channel(did, next(sessions))
+        channel = Channel(did, next(sessions, "later"))
         try:
             await task.step("charge", charge)
         finally:
@@ -124,7 +131,7 @@ async def test_a_cleanup_with_a_new_client_in_each_attempt_runs_once(ff, sim, di
 
 @everywhere
 @pytest.mark.parametrize("kind", [int, timedelta])
-async def test_a_changed_scalar_in_a_closure_is_held_back(ff, sim, did, kind):
+async def test_a_changed_scalar_in_a_closure_makes_another_call(ff, sim, did, kind, is_format_4):
     charge = failing(1)
 
     @ff.handler(retries=1)
@@ -135,15 +142,16 @@ async def test_a_changed_scalar_in_a_closure_is_held_back(ff, sim, did, kind):
         if outcome is not None:
             raise outcome
 
-    assert await is_held_back(sim, await ff.submit(order))
-    assert did == [kind(1)]
+    assert (await end_of(sim, await ff.submit(order)), did) == expected(
+        [kind(1), kind(30)], has_changed=True, is_format_4=is_format_4
+    )
 
 
 @pytest.mark.parametrize(
     "make", [deque, lambda items: dict.fromkeys(map(len, items)), lambda items: [Path(items[-1])]]
 )
 @pytest.mark.parametrize("has_changed", [False, True])
-async def test_any_collection_in_a_closure_is_compared(ff, sim, did, make, has_changed):
+async def test_any_collection_in_a_closure_is_compared(ff, sim, did, *, make, has_changed, is_format_4):
     charge = failing(1)
 
     @ff.handler(retries=1)
@@ -154,8 +162,10 @@ async def test_any_collection_in_a_closure_is_compared(ff, sim, did, make, has_c
         if outcome is not None:
             raise outcome
 
-    assert await is_held_back(sim, await ff.submit(order)) is has_changed
-    assert len(did) == 1
+    sent = [make(["reminder"]), make(["reminder", "invoice"])]
+    assert (await end_of(sim, await ff.submit(order)), did) == expected(
+        sent, has_changed=has_changed, is_format_4=is_format_4
+    )
 
 
 @dataclass
@@ -186,19 +196,21 @@ async def test_a_client_from_a_shared_collection_may_change(ff, sim, holder):
     assert find().requests == 1
 
 
-async def test_the_order_of_a_list_counts(ff, sim, did):
-    charge, orders = failing(1), iter([["ann", "bo"]])
+async def test_the_order_of_a_list_counts(ff, sim, did, is_format_4):
+    charge = failing(1)
 
     @ff.handler(retries=1)
     async def order(task: Task):
-        names = next(orders, ["bo", "ann"])
+        names = ["ann", "bo"]
         try:
             await task.step("charge", charge)
+            names.reverse()
         finally:
-            await task.step("release", lambda: did.extend(names))
+            await task.step("release", lambda: did.append(" ".join(names)))
 
-    assert await is_held_back(sim, await ff.submit(order))
-    assert did == ["ann", "bo"]
+    assert (await end_of(sim, await ff.submit(order)), did) == expected(
+        ["ann bo", "bo ann"], has_changed=True, is_format_4=is_format_4
+    )
 
 
 async def test_a_deployment_may_use_more_variables_inside_a_cleanup(ff, sim, did):
@@ -260,21 +272,23 @@ HOLDS = {"eu": {}}
     ],
     ids=["set", "shared dict", "shared record", "constant"],
 )
-async def test_a_shared_value_counts_by_its_name_and_a_set_without_its_order(ff, sim, did, find, is_other):
-    charge, tries = failing(1), iter([False])
+async def test_a_shared_value_counts_by_its_name_and_a_set_without_its_order(
+    ff, sim, did, *, find, is_other, is_format_4
+):
+    charge = failing(1)
 
     @ff.handler(retries=1)
     async def order(task: Task):
-        is_retry = next(tries, True)
-        zone_order.sort(reverse=is_retry)
-        value = find(is_retry)
+        zone_order.sort(reverse=task.attempt > 0)
+        value = find(task.attempt > 0 if is_other else bool(did))
         try:
             await task.step("charge", charge)
         finally:
             await task.step("release", lambda: did.append(value))
 
-    assert await is_held_back(sim, await ff.submit(order)) is is_other
-    assert len(did) == 1
+    assert (await end_of(sim, await ff.submit(order)), [1 for _ in did]) == expected(
+        [1, 1], has_changed=is_other, is_format_4=is_format_4
+    )
 
 
 async def test_a_list_that_a_cleanup_only_adds_to_may_differ(ff, sim, did):
@@ -299,19 +313,21 @@ async def test_a_list_that_a_cleanup_only_adds_to_may_differ(ff, sim, did):
 
 
 @pytest.mark.parametrize("has_changed", [False, True])
-async def test_a_large_dict_with_number_keys_is_compared_whole(ff, sim, did, has_changed):
-    charge, tries = failing(1), iter([False])
+async def test_a_large_dict_with_number_keys_is_compared_whole(ff, sim, did, has_changed, is_format_4):
+    charge = failing(1)
 
     @ff.handler(retries=1)
     async def order(task: Task):
-        is_retry = next(tries, True)
+        is_retry = task.attempt > 0
         seats = dict.fromkeys(sorted(range(900), reverse=is_retry)) | {450: is_retry and has_changed}
         try:
             await task.step("charge", charge)
         finally:
             await task.step("release", lambda: did.append(len(seats)))
 
-    assert await is_held_back(sim, await ff.submit(order)) is has_changed
+    assert (await end_of(sim, await ff.submit(order)), did) == expected(
+        [900, 900], has_changed=has_changed, is_format_4=is_format_4
+    )
 
 
 async def test_a_record_may_gain_a_field_with_a_default(ff, sim, did):

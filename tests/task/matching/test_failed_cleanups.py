@@ -10,6 +10,8 @@ from flowfabric import SyncTask, Task
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.lease import Stop
 
+pytestmark = pytest.mark.usefixtures("is_format_4")
+
 
 async def close(task, did, service):
     await task.step("sign out", did.append, service)

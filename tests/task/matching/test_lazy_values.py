@@ -8,7 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, 
 from flowfabric import Task
 from tests.task.matching.failing_steps import failing
 
-pytestmark = pytest.mark.library
+pytestmark = [pytest.mark.library, pytest.mark.usefixtures("is_format_4")]
 
 
 class Base(MappedAsDataclass, DeclarativeBase):

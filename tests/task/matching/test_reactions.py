@@ -15,7 +15,7 @@ from flowfabric.core.roles import Role
 from flowfabric.testing import simulate
 from tests.task.matching.failing_steps import SHAPES, after_except, failing, in_except
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("is_format_4")]
 
 DAY = timedelta(days=1)
 TELL = {
@@ -205,12 +205,12 @@ async def test_the_marks_of_an_encrypted_run_are_encrypted():
         await run.result()
         await sim.deploy(FlowFabric())
         stored = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
-    [mark] = [entry for entry in stored.entries if entry.role == Role.FAILED_CLEANUP]
-    assert b"alert" not in mark.value
+    marks = [entry for entry in stored.entries if entry.role in (Role.LEFTOVERS, Role.FAILED_CLEANUP)]
+    assert {b"alert" in mark.value for mark in marks} == {False}
 
 
 @pytest.mark.parametrize("how", ["step", "child", "children", "submission"])
-async def test_the_same_line_with_other_arguments_is_held_back(ff, sim, did, how):
+async def test_the_same_line_with_other_arguments_is_another_call(ff, sim, did, how, is_format_4):
     charge = failing(1)
 
     @ff.handler
@@ -226,7 +226,9 @@ async def test_the_same_line_with_other_arguments_is_held_back(ff, sim, did, how
 
     run = await ff.submit(order)
     await sim.advance(300)
-    assert (await run.state(), did) == ("waiting", ["failed"])
+    assert (await run.state(), did) == (
+        ("waiting", ["failed"]) if is_format_4 else ("completed", ["failed", "done"])
+    )
 
 
 @SHAPES
@@ -401,15 +403,15 @@ CHECK_ALL = {
         (lambda task, did, item, result: task.step("ship", did.append, item), "acb"),
         (lambda task, did, item, result: task.step("ship", did.append, result), "ACB"),
         (lambda task, did, item, result: task.call("ship", item), "acb"),
-        (lambda task, did, item, result: with_object(task, did, item, 0), "ac"),
+        (lambda task, did, item, result: with_object(task, did, item, 0), None),
         (lambda task, did, item, result: with_key(task, did, item, 0), "ac"),
-        (lambda task, did, item, result: with_method(task, did, item, 0), "ac"),
+        (lambda task, did, item, result: with_method(task, did, item, 0), None),
         (lambda task, did, item, result: with_number(task, did, item, 0), "ac"),
     ],
     ids=["item", "result", "child", "object", "key", "method", "number"],
 )
 async def test_a_loop_over_the_successes_adds_the_new_one_or_is_held_back(
-    ff, sim, did, *, how, ship, shipped
+    ff, sim, did, *, how, ship, shipped, is_format_4
 ):
     outage = failing(1)
 
@@ -434,6 +436,7 @@ async def test_a_loop_over_the_successes_adds_the_new_one_or_is_held_back(
 
     run = await ff.submit(order)
     await sim.advance(300)
+    shipped = shipped or ("ac" if is_format_4 else "acb")  # Only attributes tell these items apart.
     assert ("".join(did), await run.state()) == (shipped, "completed" if len(shipped) == 3 else "waiting")
 
 
@@ -494,7 +497,7 @@ async def test_an_answer_never_moves_to_another_item(ff, sim, did, loop, items):
         assert (did, await run.state()) == (list(items[2:]), "waiting")
 
 
-async def test_a_running_total_that_the_retry_changes_holds_the_run_back(ff, sim, did):
+async def test_a_running_total_that_the_retry_changes_makes_other_calls(ff, sim, did, is_format_4):
     check = check_failing_once("a")
 
     @ff.handler(retries=1, version=1)
@@ -509,11 +512,14 @@ async def test_a_running_total_that_the_retry_changes_holds_the_run_back(ff, sim
 
     run = await ff.submit(add_up)
     await sim.advance(300)
-    assert (did, await run.state()) == (list("bca"), "waiting")
+    assert (did, await run.state()) == (
+        (list("bca"), "waiting") if is_format_4 else (list("bcabc"), "completed")
+    )
 
 
-@pytest.mark.parametrize(("wrap", "sent"), [(str, "bca"), (Row, "bc")])
-async def test_a_map_over_the_successes_repeats_none(ff, sim, did, wrap, sent):
+@pytest.mark.parametrize("wrap", [str, Row])
+async def test_a_map_over_the_successes_repeats_none(ff, sim, did, wrap, is_format_4):
+    sent = "bc" if wrap is Row and is_format_4 else "bca"
     check = check_failing_once("a")
 
     def send(client, item):
@@ -544,7 +550,9 @@ async def test_a_map_over_the_successes_repeats_none(ff, sim, did, wrap, sent):
     ],
     ids=["once", "batch", "signal"],
 )
-async def test_a_call_that_the_retry_reaches_at_an_earlier_item_is_held_back(ff, sim, did, act, acts):
+async def test_a_call_that_the_retry_reaches_at_an_earlier_item_is_held_back(
+    ff, sim, did, *, act, acts, is_format_4
+):
     check = check_failing_once("a")
 
     @ff.handler(retries=1)
@@ -561,7 +569,10 @@ async def test_a_call_that_the_retry_reaches_at_an_earlier_item_is_held_back(ff,
     run = await ff.submit(order)
     await run.signal("go")
     await sim.advance(300)
-    assert (did, await run.state()) == (acts, "waiting")
+    has_other_values = acts and not is_format_4
+    assert (did, await run.state()) == (
+        (["bc", "ab", "cd"], "completed") if has_other_values else (acts, "waiting")
+    )
 
 
 @pytest.mark.parametrize(("bad", "address"), [("a", str), ("b", str.upper)])

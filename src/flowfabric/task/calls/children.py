@@ -222,7 +222,7 @@ class Group:
     async def call(self) -> Any:
         """Submit the single child and return its result."""
         async with self._runtime.journal.call(self.journal_key) as call:
-            call.on_cancel = functools.partial(self._give_up, call)
+            call.arguments, call.on_cancel = self._inputs, functools.partial(self._give_up, call)
             self._look_up()
             await call.raise_stored_failure()
             await self._submit()
@@ -254,7 +254,7 @@ class Group:
     async def map(self, concurrency: int | None, *, return_exceptions: bool) -> list[Any]:
         """Submit all children and return their results."""
         async with self._runtime.journal.call(self.journal_key) as call:
-            call.on_cancel = functools.partial(self._give_up, call)
+            call.arguments, call.on_cancel = self._inputs, functools.partial(self._give_up, call)
             recorded = self._look_up()
             failures = await self.stored_failures(call)
             if not self._inputs and recorded is None:

@@ -127,6 +127,7 @@ class JournalledCalls:
                 call.ended_at(entry.recorded_at, is_wait=False)
                 value: T = self._read(entry, returns)[0]
                 return value
+            call.arguments = arguments
             await call.raise_stored_failure(perform)
             if self._blocks_old_rollback(name):
                 return await perform(RepeatableSender(runtime, journal_key, sender))

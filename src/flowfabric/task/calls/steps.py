@@ -116,7 +116,8 @@ async def run_step(
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
-        call.arguments, call.on_cancel = function, functools.partial(_close_inner_waits, call, journal_key)
+        call.arguments = call.arguments or function
+        call.on_cancel = functools.partial(_close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
 
         # Run
@@ -385,13 +386,9 @@ async def call_in_process(
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
-    lease = journal.leased.lease
-    wait = lease.pool_wait
+    wait = journal.leased.lease.pool_wait
     answer = await runtime.processes().call(function, timeout_ms, in_trace, carried, on_log, wait=wait)
-    if wait is not None and wait.total_ms > wait.stored_ms:
-        # The store must know of the wait before a suspension fixes the attempt's remaining time.
-        await journal.leased.execute(lease.renewal(), is_finished_work=True)
-        wait.stored_ms = wait.sent_ms
+    await journal.leased.report_pool_wait()
     await journal.record_sleep(
         attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS)),
         Role.PROCESS,

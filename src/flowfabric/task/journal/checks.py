@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.roles import JournalKey, Role
     from flowfabric.reruns.branches import Branch
+    from flowfabric.reruns.gate import Gate
     from flowfabric.task.journal.failures import Failure
 
 
@@ -42,12 +43,14 @@ class Ending(NamedTuple):
     """The failure of an attempt, or of a step's try.
 
     Attributes:
+        gate: the gate of the code that has failed.
         path: the prefix of the names inside that step, or an empty string for an attempt.
         reasons: the exception, and the exceptions that led to it.
         retried: the failures whose calls are made again, in order.
         failed_at: the value of ``next_tick`` after which a cancellation is part of the failure, if any.
     """
 
+    gate: Gate
     path: str
     reasons: Sequence[BaseException]
     retried: Sequence[Failure]

@@ -52,6 +52,8 @@ class Failure:
             position that it would have.
         function: the digest of a step's function, or 0 for any other call.
         site: the digest of the lines of the handler's code that have awaited a step.
+        values: the digests of the call's values.
+        text: the exception's message.
         witnesses: the call's branch, and those of its ancestors that were only waiting for it.
     """
 
@@ -70,6 +72,8 @@ class Failure:
     position: int = 0
     function: int = 0
     site: int = 0
+    values: dict[int, int] = field(default_factory=dict)
+    text: str = ""
     witnesses: Sequence[Branch] = ()
     tick: int = field(default_factory=next_tick)
 

@@ -207,6 +207,24 @@ class GateLog:
             await failure.on_handled()
             failure.recorded_at = failure.recorded_at or self.now_ms
 
+    async def store_failures(self, failures: Sequence[Failure], *, with_order: bool) -> None:
+        """Store failures that end the attempt, so that a rehearsal or a rollback can raise them again.
+
+        Unlike ``save``, this runs no cleanups, because a retry still needs the calls' waits and children.
+        """
+        if self._saving is not None:
+            await asyncio.shield(self._saving)
+        wanted, unstored = set(failures), self._unstored
+        self._unstored = [failure for failure in unstored if failure not in wanted]
+        await asyncio.gather(*(self._store(failure) for failure in unstored if failure in wanted))
+        if with_order and not self._order.is_saved:
+            await self._store_change(self._order.take_change(), self._writer)
+
+    @property
+    def next_key(self) -> JournalKey:
+        """The key of the next edit of the event order."""
+        return self._name, self._count
+
     async def _store(self, failure: Failure) -> None:
         assert failure.stored is not None
         assert failure.stored_at is not None

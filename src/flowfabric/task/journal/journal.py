@@ -296,6 +296,8 @@ class Journal(Entries):
             # Block until this branch is cancelled by the rollback, or by the race or other group that it
             # belongs to.
             await (park(replay) if replay else Join())
+        if self.leased.lease.is_rehearsal:
+            self.leased.lease.require_call()
         if log is not None and (self.checks.is_rerun or self._broken_hooks):
             await self._require_fit(call, log.gate, is_wait=is_wait)
         call.new = None
@@ -324,7 +326,7 @@ class Journal(Entries):
             if self.leased.lease.phase is Phase.RELEASING:
                 await self.leased.lease.until_release_is_answered()
                 self.leased.lease.require_write()
-            if log is not None and not log.is_saved:
+            if log is not None and not (log.is_saved or self.leased.lease.is_rehearsal):
                 await log.save()
             if self.leased.lease.phase is not Phase.RELEASING:
                 return
@@ -392,11 +394,11 @@ class Journal(Entries):
                     # This comes first, because the retry markers let a re-run get further.
                     retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self.checks.end_attempt(Ending(path, reasons, retried, failed_at))
+                    await self.checks.end_attempt(Ending(log.gate, path, reasons, retried, failed_at))
                 await log.end_attempt(reasons)
             elif self.checks.follows_failure and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
-                    await self.checks.end_attempt(Ending(path, reasons, (), lease.interrupted_at))
+                    await self.checks.end_attempt(Ending(log.gate, path, reasons, (), lease.interrupted_at))
 
     async def end_run(self) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.

@@ -90,11 +90,12 @@ class LeasedEngine:
         namespace: the execution's namespace.
         lease: the lease under which commands are sent.
         log_policy: the rules by which the handler's log records are stored, or None if none are.
+        mutes_logs: whether those records reach no log handler at all.
         resident: the worker's view of the handler, if it may stay in memory while it waits.
         notifier: the engine's notifier, which wakes waiters in this process.
     """
 
-    _is_sending_logs = False
+    _is_sending_logs = mutes_logs = False
     log_policy: LogPolicy | None = None
     resident: Residence | None = None
 
@@ -367,6 +368,13 @@ class LeasedEngine:
             asked_at = time.monotonic()
             await self.execute(self.lease.renewal())
             self.lease.keep(asked_at)
+
+    async def report_pool_wait(self) -> None:
+        """Tell the store of time that extends the timeout, before a suspension fixes the remaining time."""
+        wait = self.lease.pool_wait
+        if wait is not None and wait.total_ms > wait.stored_ms:
+            await self.execute(self.lease.renewal(), is_finished_work=True)
+            wait.stored_ms = wait.sent_ms
 
     def hold_back(self, reason: str) -> NoReturn:
         """Hold the execution back under the current lease; see ``Lease.hold_back``."""

@@ -46,7 +46,7 @@ from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
 from flowfabric.reruns.calls import next_tick
-from flowfabric.reruns.interrupts import HeldBackInterrupt, LeaseLostInterrupt
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, HeldBackInterrupt, LeaseLostInterrupt
 from flowfabric.task.leases.writes import WriteCount
 
 if TYPE_CHECKING:
@@ -132,6 +132,7 @@ class Lease:
             run has not waited for a pool process.
         watches_timeout: whether the store's timer for that timeout waits for this worker's report.
         pool_wait: the time by which such waits extend the timeout, or None if the attempt has no timeout.
+        is_rehearsal: whether the handler only repeats a failed attempt, and may begin no call.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
@@ -152,6 +153,7 @@ class Lease:
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
+    is_rehearsal = False
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
@@ -242,6 +244,11 @@ class Lease:
     def suspend(self) -> None:
         """Record that the store has released the lease."""
         self._close(Phase.SUSPENDED)
+
+    def end_rehearsal(self) -> NoReturn:
+        """Interrupt a rehearsal in the way in which a suspension would."""
+        self.suspend()
+        raise ExecutionSuspendedInterrupt
 
     def hold_back(self, reason: str) -> NoReturn:
         """Interrupt the handler, because this version of the code cannot continue with the stored state.

@@ -1,4 +1,4 @@
-"""The time that a run spends waiting for a pool process, which does not count towards its timeout."""
+"""The time that a run waits for a pool process or a rehearsal, which does not count towards its timeout."""
 
 from __future__ import annotations
 

@@ -10,103 +10,33 @@ its attributes, or in the module of the record's class.
 
 from __future__ import annotations
 
-import dis
 import functools
 import hashlib
 import sys
-from collections import UserDict, UserList, deque
-from contextlib import suppress
-from datetime import date, time, timedelta
-from decimal import Decimal
-from enum import Enum
-from fractions import Fraction
-from inspect import unwrap
-from pathlib import PurePath
 from types import (
     BuiltinMethodType,
-    CodeType,
     FunctionType,
-    MappingProxyType,
-    MemberDescriptorType,
     MethodType,
     ModuleType,
-    SimpleNamespace,
 )
-from typing import TYPE_CHECKING, Any, Final
-from uuid import UUID
+from typing import TYPE_CHECKING, Any
 
-from flowfabric.codec.json_form import fields_of
 from flowfabric.handlers import BoundCall
+from flowfabric.task.matching.user_values import (
+    ADDRESS_MODULES,
+    MAPPINGS,
+    SCALARS,
+    SEQUENCES,
+    SETS,
+    attributes_of,
+    closure_of,
+    closure_paths,
+    follow,
+    record_fields,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-SCALARS: Final = (
-    str,
-    int,
-    float,
-    complex,
-    bytes,
-    type(None),
-    Decimal,
-    Fraction,
-    UUID,
-    PurePath,
-    Enum,
-    range,
-    date,
-    time,
-    timedelta,
-)
-_SEQUENCES: Final = (list, tuple, deque, bytearray, UserList)
-_SETS: Final[tuple[type[Any], ...]] = (set, frozenset, type({}.keys()), type({}.values()), type({}.items()))
-_MAPPINGS: Final = (dict, UserDict, MappingProxyType)
-_ADDRESS_MODULES: Final = ("ipaddress", "pydantic.networks")
-
-
-class Sources:
-    """The places from which a handler's run gets its values.
-
-    Args:
-        handler: the handler function.
-        arguments: its decoded input, by parameter.
-        dependencies: the values of its dependencies, by parameter.
-    """
-
-    def __init__(self, handler: Any, arguments: Mapping[str, Any], dependencies: Mapping[str, Any]) -> None:
-        self._handler, self._arguments, self._dependencies = handler, arguments, dependencies
-
-    @property
-    def function(self) -> Any:
-        """The handler function, without its decorators."""
-        return unwrap(getattr(self._handler, "func", self._handler))
-
-    def shared(self) -> dict[str, Any]:
-        """Return the values that exist outside the run, by name."""
-        function = self.function
-        own = {"self": getattr(function, "__self__", None)}
-        return {**getattr(function, "__globals__", {}), **closure_of(function), **own, **self._dependencies}
-
-    @functools.cached_property
-    def input_parts(self) -> dict[int, Any]:
-        """The objects that make up the input, by id.
-
-        Every flag and counter is the same object as an equal value of the input, so those are left out.
-        """
-        parts: dict[int, Any] = {}
-        pending = list(self._arguments.values())
-        while pending:
-            value = pending.pop()
-            if id(value) in parts or any(value is common for common in (None, False, True, 0, 1, "", ())):
-                continue
-            parts[id(value)] = value
-            if isinstance(value, _MAPPINGS):
-                pending += (*value, *value.values())
-            elif isinstance(value, _SEQUENCES + _SETS):
-                pending += value
-            elif not isinstance(value, (*SCALARS, type, ModuleType)):
-                pending += (record_fields(value) or attributes_of(value)).values()
-        return parts
+    from flowfabric.task.matching.sources import Sources
 
 
 def bound_digest(call: functools.partial[Any], sources: Sources) -> bytes:
@@ -127,7 +57,7 @@ class _Writer:
         """The objects that are not looked into: the shared ones, and those that enclose the current one."""
 
     def text(self, value: Any) -> str:
-        if isinstance(value, SCALARS) or type(value).__module__ in _ADDRESS_MODULES:
+        if isinstance(value, SCALARS) or type(value).__module__ in ADDRESS_MODULES:
             return f"{value:x}" if type(value) is int else f"{type(value).__name__} {str(value)!r}"
         if id(value) in self._names:
             return self._names[id(value)]
@@ -138,11 +68,11 @@ class _Writer:
             del self._names[id(value)]
 
     def _composite(self, value: Any) -> str:
-        if isinstance(value, _SEQUENCES):
+        if isinstance(value, SEQUENCES):
             return f"[{','.join(map(self.text, value))}]"
-        if isinstance(value, _SETS):
+        if isinstance(value, SETS):
             return f"{{{','.join(sorted(map(self.text, value)))}}}"
-        if isinstance(value, _MAPPINGS):
+        if isinstance(value, MAPPINGS):
             return (
                 f"{{{','.join(sorted(f'{self.text(key)}:{self.text(one)}' for key, one in value.items()))}}}"
             )
@@ -193,87 +123,3 @@ class _Writer:
 
     def _is_shared(self, value: Any) -> bool:
         return self._names.get(id(value), "cycle") != "cycle"
-
-
-def follow(
-    value: Any,
-    path: list[str],
-    is_shared: Callable[[Any], bool],
-    read: Callable[[Any], dict[str, Any] | None],
-) -> Any:
-    """Return the part of a value that a path selects. A method or a property selects the whole object.
-
-    ``read`` returns a record's fields.
-    """
-    for name in path:
-        fields = value if type(value) is dict else read(value)
-        if (
-            is_shared(value)
-            or fields is None
-            or name not in fields
-            or (fields is value and hasattr(dict, name))
-        ):
-            break
-        value = fields[name]
-    return value
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    """Return what an object stores in its dict and its slots, without running its code."""
-    attributes: dict[str, Any] = {}
-    with suppress(AttributeError, TypeError):
-        attributes.update(object.__getattribute__(value, "__dict__"))
-    for kind in type(value).__mro__:
-        for name, slot in vars(kind).items() if "__slots__" in vars(kind) else ():
-            if isinstance(slot, MemberDescriptorType):
-                with suppress(AttributeError):
-                    attributes[name] = slot.__get__(value)
-    return attributes
-
-
-def record_fields(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a record, such as a dataclass, or None for any other value."""
-    if isinstance(value, SimpleNamespace):
-        return vars(value)
-    return fields_of(value)
-
-
-def closure_of(function: Any) -> dict[str, Any]:
-    """Return the values of a function's closure variables, by name."""
-    values = {}
-    if isinstance(function, FunctionType):
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # The variable is not assigned yet.
-                values[name] = cell.cell_contents
-    return values
-
-
-@functools.lru_cache(1_024)
-def closure_paths(code: CodeType) -> list[list[Any]]:
-    """Return each use of a closure variable, with the attributes and constant keys that follow it.
-
-    So ``lambda: refund(order.cents)`` is not changed by the order's address. Unknown bytecode ends a path
-    early, and then more is compared.
-    """
-    instructions = list(dis.get_instructions(code))
-    paths = [
-        [one.argval, *_selectors(instructions, index + 1)]
-        for index, one in enumerate(instructions)
-        if one.opname in ("LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
-    ]
-    return paths + [
-        path for inner in code.co_consts if isinstance(inner, CodeType) for path in closure_paths(inner)
-    ]
-
-
-def _selectors(instructions: list[dis.Instruction], index: int) -> Iterator[Any]:
-    while index + 1 < len(instructions):
-        one, following = instructions[index : index + 2]
-        is_subscript = following.opname == "BINARY_SUBSCR" or following.argrepr == "[]"
-        if one.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            index += 1
-        elif one.opname == "LOAD_CONST" and type(one.argval) is str and is_subscript:
-            index += 2
-        else:
-            return
-        yield one.argval

@@ -6,6 +6,8 @@ import inspect
 import sys
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.task.matching.fingerprints import digest_of
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import FrameType
@@ -14,6 +16,7 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.gate_log import GateLog
 
 _BELOW_HANDLER: Final = ("asyncio.", "flowfabric.worker.", "flowfabric.reruns.")
+_NOT_HANDLER: Final = sys.stdlib_module_names | {"flowfabric"}
 
 
 def calling_frames(branch: Branch) -> Iterator[tuple[str, FrameType]]:
@@ -35,3 +38,16 @@ def reacting_path(branch: Branch, log: GateLog | None) -> str:
     ):
         branch = branch.begun_by
     return branch.path
+
+
+def site_of(branch: Branch) -> int:
+    """Return a digest of the lines that lead to a call.
+
+    The standard library's lines do not count, because ``contextlib`` has another one for an exception.
+    """
+    lines = [
+        (frame.f_code.co_qualname, frame.f_lineno)
+        for module, frame in calling_frames(branch)
+        if module.partition(".")[0] not in _NOT_HANDLER
+    ]
+    return digest_of("site", lines)

@@ -7,25 +7,29 @@ with ``before_running``. A first attempt without a failure builds none of its pa
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
-from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.retries import Format4Retries
+from flowfabric.task.matching.leftovers.retries import Retries
 from flowfabric.task.matching.versions import JournalGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.checks import Ending, KeyRequest
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.bound_values import Sources
+    from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
+    from flowfabric.task.matching.sources import Sources
+
+_MARKERS: Final = (Role.LEFTOVERS, Role.FAILED_CLEANUP)
 
 
 class Matcher:
@@ -51,8 +55,8 @@ class Matcher:
         self._journal, self._entries, self._sources = journal, entries, sources
         if claim.input_revision and claim.journal_format >= FORMAT_4 and claim.rollback is None:
             self.correction = Correction(journal, entries)
-        if markers := entries and [entry for entry in entries if entry.role == Role.FAILED_CLEANUP]:
-            self._retries.load(markers)
+        self._markers = entries and [entry for entry in entries if entry.role in _MARKERS]
+        if self._markers:
             self.guard.leftovers = self._retries.marked
 
     @cached_property
@@ -61,9 +65,20 @@ class Matcher:
         return JournalGuard(self._journal, self._entries, self.correction)
 
     @cached_property
-    def _retries(self) -> Format4Retries:
-        self.follows_failure = True
-        return Format4Retries(self._journal, self._sources)
+    def _retries(self) -> Retries | Format4Retries:
+        kind = Retries if self._journal.claim.journal_format >= FORMAT_5 else Format4Retries
+        retries, self.follows_failure = kind(self._journal, self._sources, self._markers), True
+        return retries
+
+    def begin_rerun(
+        self, arguments: Mapping[str, Any], type_of: Callable[[str], Any], rehearsal: Rehearsal | None
+    ) -> None:
+        """Take note of the handler's input, and of the rehearsal that this run is or that has preceded it."""
+        for name, value in arguments.items():
+            self.note_received(value, type_of(name))
+        if rehearsal is not None:
+            assert isinstance(self._retries, Retries)
+            self._retries.use_rehearsal(rehearsal)
 
     def release(self) -> None:
         """Drop the entries, because the run has ended."""
@@ -105,7 +120,7 @@ class Matcher:
         """Take note of a value that the handler is about to receive."""
         if self.is_rerun:
             self.guard.received_sets.note(value, kind)
-        if self.follows_failure and source is not None:
+        if self.follows_failure and source is not None and isinstance(self._retries, Format4Retries):
             self._retries.note_result(source, value)
 
     def note_failure(self, failure: Failure, arguments: Any) -> None:

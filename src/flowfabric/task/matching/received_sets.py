@@ -17,8 +17,8 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec.type_shapes import shape_of
-from flowfabric.task.matching.bound_values import record_fields
 from flowfabric.task.matching.fingerprints import encoded_size
+from flowfabric.task.matching.user_values import record_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

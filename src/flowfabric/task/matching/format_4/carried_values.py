@@ -11,29 +11,27 @@ import hashlib
 from collections import deque
 from contextlib import suppress
 from itertools import islice, repeat, takewhile
-from pathlib import PurePath
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric.codec.json_form import fields_of
-from flowfabric.task.matching.bound_values import (
+from flowfabric.task.matching.fingerprints import digest_of, value_digest
+from flowfabric.task.matching.user_values import (
     SCALARS,
     attributes_of,
     closure_of,
     closure_paths,
     follow,
 )
-from flowfabric.task.matching.fingerprints import digest_of, value_digest
 from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
-    from flowfabric.task.matching.bound_values import Sources
+    from flowfabric.task.matching.sources import Sources
 
 _COLLECTIONS: Final = (list, tuple, dict, set, frozenset, deque)
 _WRITES: Final = frozenset({"append", "appendleft", "extend", "add", "update", "discard", "remove", "clear"})
-_INSTALL_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
 _DEPTH_MAX: Final = 4
 _PARTS_MAX: Final = 1_000
 _SLOW_PARTS_MAX: Final = 30_000
@@ -76,7 +74,7 @@ class _Collector:
         self._shared = sources.shared()
         self._names = {id(value): name for name, value in self._shared.items()}
         self._shared_cells = set(map(id, getattr(sources.function, "__closure__", None) or ()))
-        self._package = _package_of(sources.function)
+        self._is_from_library = sources.is_from_library
         self.data: dict[str, int] = {}
         self.objects: list[Any] = []
 
@@ -138,11 +136,6 @@ class _Collector:
         }
         return {**used, **dict(enumerate(function.__defaults__ or ())), **(function.__kwdefaults__ or {})}
 
-    def _is_from_library(self, function: FunctionType) -> bool:
-        package = _package_of(function)
-        is_installed = not _INSTALL_FOLDERS.isdisjoint(PurePath(function.__code__.co_filename).parts)
-        return package == "flowfabric" or (is_installed and package != self._package)
-
     def _add_object(self, value: Any) -> None:
         if self._is_shared(value):
             self.objects.append(self._names[id(value)])
@@ -153,10 +146,6 @@ class _Collector:
 
 def _parts_of_partial(call: functools.partial[Any]) -> dict[Any, Any]:
     return {**dict(enumerate((call.func, *call.args))), **call.keywords}
-
-
-def _package_of(function: Any) -> str:
-    return str(getattr(function, "__module__", "")).partition(".")[0]
 
 
 def _only_writes(value: Any, path: list[str]) -> bool:

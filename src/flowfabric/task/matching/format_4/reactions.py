@@ -17,9 +17,10 @@ from flowfabric.core.roles import JournalKey, split
 from flowfabric.task.matching.call_sites import calling_frames
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.failed_cleanups import CleanupCall, Place
+from flowfabric.task.matching.leftovers.marking import context_ids, informed_branch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.failures import Failure
@@ -62,10 +63,10 @@ def reactions(
     later: dict[Branch, list[CleanupCall]] = defaultdict(list)
     for call, branch, error, tick in made:
         is_cancelled = isinstance(error, asyncio.CancelledError) and failed_at is not None
-        if not ids.isdisjoint(_contexts(error)) or (is_cancelled and tick > (failed_at or 0)):
+        if not ids.isdisjoint(context_ids(error)) or (is_cancelled and tick > (failed_at or 0)):
             if (call.name, call.ordinal) not in retried_keys:
                 yield call
-        elif (witness := _witness(branch, tick, informed)) is not None:
+        elif (witness := informed_branch(branch, tick, informed)) is not None:
             later[witness].append(call)
     for witness, calls in later.items():
         yield from _placed(calls, informed[witness], witness.path, retried_keys)
@@ -116,24 +117,3 @@ def _is_next_item(call: CleanupCall, failure: Failure, failed_name: str) -> bool
 
 def _kind(call: CleanupCall) -> int | str:
     return call.function or split(call.name)[1]
-
-
-def _witness(caller: Branch, tick: int, informed: Mapping[Branch, Failure]) -> Branch | None:
-    """Return the outermost branch that knew of a failure when it made a call, or started the caller."""
-    witness = None
-    for branch in caller.lineage():
-        if branch.gate is not caller.gate:
-            break
-        if branch in informed and informed[branch].tick < tick:
-            witness = branch
-        tick = branch.begun_at
-    return witness
-
-
-def _contexts(error: BaseException | None) -> set[int]:
-    """Return the ids of an exception, and of those that were being handled when it was raised."""
-    ids: set[int] = set()
-    while error is not None and id(error) not in ids:
-        ids.add(id(error))
-        error = error.__context__
-    return ids

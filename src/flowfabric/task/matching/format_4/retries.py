@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.journal import Journal
-    from flowfabric.task.matching.bound_values import Sources
+    from flowfabric.task.matching.sources import Sources
 
 
 class Format4Retries:
@@ -45,7 +45,9 @@ class Format4Retries:
         marked: the marked calls, by name and ordinal.
     """
 
-    def __init__(self, journal: Journal, sources: Callable[[], Sources]) -> None:
+    def __init__(
+        self, journal: Journal, sources: Callable[[], Sources], markers: Iterable[JournalEntry]
+    ) -> None:
         self._journal, self._sources = journal, sources
         self._cleanups = FailedCleanups(journal, journal.ordinals)
         self.marked = self._cleanups.marked
@@ -54,9 +56,6 @@ class Format4Retries:
 
         Each is listed under the handler's empty path, and under the path of every step around it.
         """
-
-    def load(self, markers: Iterable[JournalEntry]) -> None:
-        """Read the markers of earlier runs."""
         for marker in markers:
             self._cleanups.add(self._journal.value_of(marker, CleanupCall))
 

@@ -1,0 +1,11 @@
+import pytest
+
+from flowfabric.core import journal_formats
+
+
+@pytest.fixture(params=[False, True], ids=["format 5", "format 4"])
+def is_format_4(request, monkeypatch):
+    """Run a test with new journals, and with those of format 4, which have no rehearsal."""
+    if request.param:
+        monkeypatch.setattr(journal_formats, "JOURNAL_FORMAT", 4)
+    return request.param
