@@ -11,6 +11,8 @@ import pytest
 
 from flowfabric import FlowFabric
 from flowfabric.contracts.events import Family, TailEventsArgs
+from flowfabric.contracts.journal import ChangedCall, RecordStepArgs
+from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import ExecutionNotEligible
@@ -330,6 +332,20 @@ async def test_the_events_of_an_expired_run_do_not_say_execution(client, shop):
     texts = VisibleText(await read(client, address_of(run))).texts
     assert any("expired:deadline" in text for text in texts)
     assert not [text for text in texts if OLD_WORD.search(text)]
+
+
+@pytest.mark.parametrize(("is_reused", "words"), [(False, "ran again"), (True, "was not repeated")])
+async def test_a_changed_call_is_described_without_a_secret_in_its_name(client, shop, is_reused, words):
+    run = await shop.ff.submit("manual", lane="manual")
+    claiming = ClaimBatchArgs(lanes=("manual",), worker_id="w", worker_instance_id="w1", lease_ttl_ms=60_000)
+    [claim] = (await shop.ff.engine.execute(claiming, namespace="shop")).claims
+    fenced = {"execution_id": run.execution_id, "fence": claim.fence, "attempt_index": 0}
+    call = ChangedCall(name="GET https://ana:s3cr3tw0rd@example.org/", ordinal=0, is_reused=is_reused)
+    await shop.ff.engine.execute(RecordStepArgs(**fenced, name="a", ordinal=0, value=b"1", changed_call=call))
+    await sign_in(client, "read")
+    page = await read(client, address_of(run))
+    assert f"***@example.org/ {words}" in page
+    assert "s3cr3tw0rd" not in page
 
 
 async def test_the_navigation_and_the_namespace_menu_lead_to_the_list_of_runs(client, shop):

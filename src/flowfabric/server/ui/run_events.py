@@ -8,6 +8,7 @@ from flowfabric.contracts.events import (
     AnyEvent,
     CompletionEvent,
     Family,
+    HistoryEvent,
     LeaseChange,
     LeaseEvent,
     ListEventsArgs,
@@ -53,6 +54,10 @@ def _describe(event: AnyEvent) -> tuple[str, str]:
             )
         case TagEvent():
             return f"tags {event.change}", ", ".join(event.changed)
+        case HistoryEvent(name="call_changed", data={"call": call, "effect": effect}):
+            if effect == "reused":
+                return "call changed", f"{call} was not repeated, although a varying value or header differs"
+            return "call changed", f"{call} ran again with other values"
     assert not isinstance(event, LeaseEvent)
     details = (event.data.get(name) for name in ("actor", "reason"))
     detail = ": ".join(str(detail) for detail in details if detail)

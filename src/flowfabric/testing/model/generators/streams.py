@@ -5,7 +5,13 @@ from __future__ import annotations
 from flowfabric import errors
 from flowfabric.contracts.cursors import END, START, StreamCursor
 from flowfabric.contracts.executions import CompleteExecutionArgs
-from flowfabric.contracts.journal import ListStepsArgs, ReadJournalArgs, RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.journal import (
+    ChangedCall,
+    ListStepsArgs,
+    ReadJournalArgs,
+    RecordSleepArgs,
+    RecordStepArgs,
+)
 from flowfabric.contracts.notes import ReadNotesArgs, WriteNotesArgs
 from flowfabric.contracts.streams import (
     AppendFrameArgs,
@@ -131,8 +137,10 @@ def record_step(draw: Draw) -> RecordStepArgs:
         for waitpoint in draw.world.all(Waitpoint)
         if waitpoint.question and waitpoint.execution_id == execution.identity
     )
+    changed = ChangedCall(name=draw.pick(("write", "a" * 64)), ordinal=0, is_reused=draw.chance(0.5))
     return RecordStepArgs(
         **draw.fenced(execution),
+        changed_call=changed if draw.chance(0.3) else None,
         withdrawn_question=next((question.waitpoint_id for question in questions), None),
         name=draw.pick(("write", "read")),
         ordinal=draw.pick((0, 1)),
