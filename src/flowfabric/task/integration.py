@@ -25,7 +25,7 @@ from flowfabric.task.journal.step_values import return_type, step_bytes, value_f
 from flowfabric.task.matching.call_values import Opaque
 from flowfabric.task.matching.fingerprints import digest_of, set_purpose
 from flowfabric.task.matching.turns import Turns
-from flowfabric.task.matching.variants import Nature, Traits, Variant, Variants
+from flowfabric.task.matching.variants import Traits, Variant, Variants
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
 
 if TYPE_CHECKING:
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Integration",
     "LibraryStep",
-    "Nature",
     "PaidCall",
     "Traits",
     "Turns",
@@ -79,13 +78,13 @@ class Integration:
         return LibraryStep(self._runtime, name, alike)
 
     async def variant(
-        self, name: str, *, alike: str, traits: Traits, nature_of: Callable[[str], Nature], has_effect: bool
+        self, name: str, *, alike: str, traits: Traits, is_account: Callable[[str], bool], has_effect: bool
     ) -> Variant:
         """Tell a thread pool's call from others with the same ``name`` and ``alike``; see ``variants``.
 
         Append the variant's ``suffix`` to ``alike``, and call its ``store`` first in the step's function.
         """
-        variants = self.shared(Variants, self._runtime.journal, nature_of)
+        variants = self.shared(Variants, self._runtime.journal, is_account)
         return await variants.choose(f"{name} {alike}", traits, has_effect=has_effect)
 
     def turns(self, is_limit: Callable[[str], bool], is_tool: Callable[[str], bool]) -> Turns:

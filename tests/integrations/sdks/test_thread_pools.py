@@ -28,7 +28,7 @@ def two_runs(ff, sim, monkeypatch):
     monkeypatch.setattr("flowfabric.reruns.expected.OUTSIDE_S", 0.2)
     monkeypatch.setattr("flowfabric.reruns.expected.LOCK_S", 0.1)
 
-    async def run(first, second, *, stream=False):
+    async def run(first, second, *, stream=False, threads=1):
         site, runs = Site(lambda _: httpx.Response(200, text=str(len(site.requests)))), []
 
         @ff.handler(retries=1)
@@ -41,7 +41,7 @@ def two_runs(ff, sim, monkeypatch):
                     return int(response.read())
 
             runs.append(second if runs else first)
-            with ThreadPoolExecutor(1) as pool:
+            with ThreadPoolExecutor(threads) as pool:
                 answers = list(pool.map(ask, runs[-1]))
             if len(runs) == 1:
                 raise ConnectionError
@@ -140,9 +140,29 @@ async def test_another_account_is_a_new_request(two_runs):
     assert await two_runs([b], [a, b]) == [2, 1]
 
 
-async def test_a_changed_header_of_unknown_meaning_repeats_no_effect(two_runs):
-    first, second = ([{"headers": {"x-realm": name}}] for name in "ab")
-    assert "header x-realm" in await two_runs(first, second)
+@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize("headers", [{"x-realm": "b"}, {}, {"x-realm": "a", "openai-project": "new"}])
+async def test_a_request_without_an_equal_one_keeps_its_response_if_headers_change(two_runs, method, headers):
+    first = [{"method": method, "params": {"page": page}, "headers": {"x-realm": "a"}} for page in "12"]
+    assert await two_runs(first, [one | {"headers": headers} for one in reversed(first)]) == [2, 1]
+
+
+def from_worker(worker, regions):
+    return [{"headers": {"x-worker": worker, "x-region": region}} for region in regions]
+
+
+async def test_equal_requests_keep_their_responses_on_another_worker(two_runs):
+    assert await two_runs(from_worker("1", "ab"), from_worker("2", "bac")) == [2, 1, 3]
+
+
+async def test_a_response_goes_to_the_request_with_fewer_changed_headers(two_runs, monkeypatch):
+    monkeypatch.setattr(variants, "CHANGE_PATIENCE_S", 0.5)
+    monkeypatch.setattr(variants, "PATIENCE_S", 10)
+    assert await two_runs(from_worker("1", "b"), from_worker("2", "ab"), threads=2) == [2, 1]
+
+
+async def test_a_request_whose_response_went_to_a_less_similar_one_holds_the_run_back(two_runs):
+    assert "header x-region" in await two_runs(from_worker("1", "b"), from_worker("2", "ab"))
 
 
 async def test_a_cookie_of_a_load_balancer_tells_no_requests_apart(ff, outcome):

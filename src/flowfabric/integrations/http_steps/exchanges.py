@@ -22,7 +22,7 @@ from flowfabric.integrations.http_steps.credentials import (
     routing_cookies_of,
 )
 from flowfabric.integrations.http_steps.formats import Answer, Ending, read_answer
-from flowfabric.integrations.http_steps.identities import Identity, identity_of, nature_of, traits_of
+from flowfabric.integrations.http_steps.identities import Identity, identity_of, is_account, traits_of
 from flowfabric.integrations.http_steps.metering import SAFE_METHODS, Usage, count_answer, reservation_for
 from flowfabric.integrations.http_steps.old_identities import old_identity_of
 from flowfabric.integrations.http_steps.recordings import (
@@ -189,7 +189,7 @@ class Exchange:
                 traits=traits_of(
                     signer.request, signer.flow_id(seen.flows), seen.cookies_from[identity.address]
                 ),
-                nature_of=nature_of,
+                is_account=is_account,
                 has_effect=request.method not in SAFE_METHODS,
             )
 

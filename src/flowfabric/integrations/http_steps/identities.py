@@ -21,7 +21,7 @@ from flowfabric.integrations.http_steps.credentials import (
     is_credential_parameter,
 )
 from flowfabric.integrations.http_steps.slices import in_slices
-from flowfabric.task.integration import Nature, Traits
+from flowfabric.task.integration import Traits
 from flowfabric.util.redaction import is_secret_name
 
 _OPERATION: Final = re.compile(r"[/:]([a-z_]{1,20}(?:[A-Z][a-z]{2,10}){0,3})/?$")
@@ -33,12 +33,11 @@ _INCIDENTAL_HEADERS: Final = re.compile(
     r"|(?:x-stainless|x-b3|x-datadog|amz-sdk)-.*|newrelic|x-amz-content-sha256|x-cloud-trace-context"
     r"|(?:.*-)?(?:request-id|correlation-id|trace|trace-id|nonce|signature)|(?:x-amz-|x-ms-|x-)?(?:date|timestamp)"
 )
-"""The headers that describe one transmission. With another such header, a re-run finds no response."""
+"""The headers that describe one transmission. They tell no requests apart."""
 _INCIDENTAL_VALUES: Final = re.compile(r"\Astainless-python-retry-.*|/\w+/[\w/-]+/aws4_request,.*")
-_SELECTING_NAME: Final = re.compile(
+_ACCOUNT_NAME: Final = re.compile(
     r"\b(?:account|tenant|org|organi[sz]ation|project|workspace|customer|merchant|shop|user)(?:-id)?\Z"
 )
-_CHANGEABLE_NAME: Final = re.compile(r"idempoten|(?:version|beta|timestamp|-key)\Z")
 _PASSWORD_NAME: Final = re.compile(r"passw|pwd|passphrase", re.IGNORECASE)
 _AUTHENTICATING_NAME: Final = re.compile(
     r"api.?key|access.?(?:key|token)|auth|credential|secret|security|passw|pwd|passphrase", re.IGNORECASE
@@ -117,12 +116,10 @@ def is_guessable(name: str, value: str) -> bool:
     return len(value) <= GUESSABLE_CHARS_MAX and _PASSWORD_NAME.search(name) is not None
 
 
-def nature_of(trait: str) -> Nature:
-    """Classify a request's trait as selecting, changeable or unknown, by its name."""
+def is_account(trait: str) -> bool:
+    """Return whether a request's trait is a header that names an account, such as ``Stripe-Account``."""
     place, _, name = trait.partition(" ")
-    if place != "header" or is_secret_name(name) or _CHANGEABLE_NAME.search(name):
-        return Nature.CHANGEABLE
-    return Nature.SELECTING if _SELECTING_NAME.search(name) else Nature.UNKNOWN
+    return place == "header" and not is_secret_name(name) and _ACCOUNT_NAME.search(name) is not None
 
 
 def _may_be_data(parameter: str) -> bool:

@@ -5,8 +5,8 @@ key does. Threads make their calls in any order, so each variant gets a name of 
 before its first call begins, and a re-run finds the variant by them:
 
 1. A call belongs to the variant that has exactly its traits.
-2. Otherwise, it belongs to a variant from which it differs only in changeable traits that tell no variants
-   apart, unless another thread soon asks for that variant with its exact traits.
+2. Otherwise, it belongs to a variant of the same account from which it differs only in traits that tell no
+   variants apart, unless another thread soon asks for that variant with fewer differences.
 3. Otherwise it is new. If it has an effect and might be a recorded variant with a changed trait, it waits
    until another call has asked for that variant. The execution is held back if none does.
 """
@@ -17,7 +17,6 @@ import asyncio
 import time
 from collections import defaultdict
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
 
 from flowfabric.core.roles import JournalKey, Role
@@ -40,16 +39,6 @@ CHANGE_PATIENCE_S: Final = 2.0
 POLL_S: Final = 0.01
 
 
-class Nature(Enum):
-    """The class of a trait, which decides whether a changed value makes a new call."""
-
-    SELECTING = auto()
-    """It is another call, as with another account."""
-    CHANGEABLE = auto()
-    """It may be the same call, as with a rotated key."""
-    UNKNOWN = auto()
-
-
 @dataclass
 class _Group:
     """The variants of one call.
@@ -61,6 +50,8 @@ class _Group:
         unasked: the numbers of the variants of earlier runs that this run has not asked for.
         awaited: those of them that have results.
         numbers: the number of the variant for each set of traits in this run.
+        asking: the traits of the calls that wait to take a variant with other traits.
+        changes: for each variant that a call with other traits has taken, the names of those traits.
         stored: how many variants are in the journal.
     """
 
@@ -71,6 +62,8 @@ class _Group:
     awaited: set[int]
     stored: int
     numbers: dict[Traits, int] = field(default_factory=dict)
+    asking: set[Traits] = field(default_factory=set)
+    changes: dict[Traits, set[str]] = field(default_factory=dict)
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -95,8 +88,8 @@ class Variant:
 class Variants:
     """The variants of all calls in one handler run."""
 
-    def __init__(self, journal: Journal, nature_of: Callable[[str], Nature]) -> None:
-        self._journal, self._nature_of = journal, nature_of
+    def __init__(self, journal: Journal, is_account: Callable[[str], bool]) -> None:
+        self._journal, self._is_account = journal, is_account
         self._changed_names: set[str] = set()
         self._groups: dict[tuple[str, tuple[Try, ...]], _Group] = {}
         earlier = defaultdict(list)
@@ -117,16 +110,20 @@ class Variants:
         self._unchanged |= traits & self._distinctive
         earlier = None if traits in group.numbers else self._match(group, traits)
         if earlier is not None and not _names(earlier ^ traits) <= self._changed_names:
+            group.asking.add(traits)
             await _wait_until(lambda: self._match(group, traits) is None, CHANGE_PATIENCE_S)
+            group.asking.discard(traits)
 
         is_first_call = traits not in group.numbers
         if is_first_call and (earlier := self._match(group, traits)) is not None:
             number = group.numbers[traits] = group.unasked.pop(earlier)
             group.awaited.discard(number)
-            self._changed_names |= _names(earlier ^ traits)
+            if changed := _names(earlier ^ traits):  # The record is reused although these traits differ.
+                group.changes[earlier] = changed
+                self._changed_names |= changed
             return Variant(_suffix(number), self._journal, group)
-        if is_first_call and traits in group.traits:
-            self._hold_back(name, group, traits)  # Its result has gone to a call with other traits.
+        if is_first_call and any(_names(one ^ traits) < names for one, names in group.changes.items()):
+            self._hold_back(name, group, traits)  # Its result has gone to a less similar call.
 
         is_new = is_first_call or not self._has_outcome(name + _suffix(group.numbers[traits]))
         if is_new and has_effect:
@@ -166,13 +163,14 @@ class Variants:
             changed = _names(earlier ^ traits)
             if (earlier - traits) & self._unchanged or changed & group.distinctive:
                 continue
-            if all(self._nature_of(name) is Nature.CHANGEABLE for name in changed):
+            has_closer_call = any(_names(earlier ^ other) < changed for other in group.asking)
+            if not (has_closer_call or self._is_other_call(earlier, traits)):
                 return earlier
         return None
 
     def _is_other_call(self, earlier: Traits, traits: Traits) -> bool:
-        """Return whether both have a selecting trait, with other values. A deployment may add or drop one."""
-        return Nature.SELECTING in map(self._nature_of, _names(earlier - traits) & _names(traits))
+        """Return whether the two name different accounts. A deployment may add or drop such a trait."""
+        return any(map(self._is_account, _names(earlier - traits) & _names(traits)))
 
     def _has_outcome(self, name: str) -> bool:
         journal_key = self._journal.peek_key(name)
