@@ -69,3 +69,14 @@ async def test_a_cleanup_does_not_load_its_values(ff, sim, did, *, make, call):
 
     await (await ff.submit(order)).result()
     assert did == []
+
+
+@pytest.mark.parametrize("make", [expired_row, lazy_object])
+@pytest.mark.parametrize("call", CALLS)
+async def test_a_compensation_does_not_load_its_values(ff, sim, did, *, make, call):
+    @ff.handler
+    async def order(task: Task):
+        await task.on_rollback("release", *CALLS[call](make(did)))
+
+    await (await ff.submit(order)).result()
+    assert did == []

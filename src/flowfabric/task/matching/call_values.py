@@ -15,8 +15,8 @@ import zlib
 from collections import deque
 from functools import cached_property, partial
 from itertools import chain
-from operator import itemgetter
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from operator import itemgetter, methodcaller
+from types import BuiltinMethodType, EllipsisType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -227,7 +227,11 @@ class _Reader:
         """Read objects that are not plain data. One from outside the run counts only with its name."""
         if path & ATTRIBUTE:
             return
-        own = [one for one in column if not issubclass(type(one), (type, ModuleType, BaseException))]
+        own = [
+            one
+            for one in column
+            if not issubclass(type(one), (type, ModuleType, BaseException, EllipsisType))
+        ]
         if own:
             self._put(_below(path, "names", ATTRIBUTE), [self._shared_names.get(id(one)) for one in own])
             self._read_fields(
@@ -275,7 +279,7 @@ class _Reader:
         names = sorted(set(chain.from_iterable(column)))
         self._spend(len(names) * len(column))
         for name in names:
-            self._push(_below(path, f".{name}", flags), [one.get(name, ...) for one in column])
+            self._push(_below(path, f".{name}", flags), list(map(methodcaller("get", name, ...), column)))
 
     def _bound_by(self, function: Any) -> dict[str, Any]:
         """Return the values that a callable has bound during the run."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections import defaultdict
 from inspect import unwrap
 from types import (
     FunctionType,
@@ -49,6 +50,11 @@ class Sources:
         function = self.function
         own = {"self": getattr(function, "__self__", None)}
         return {**getattr(function, "__globals__", {}), **closure_of(function), **own, **self._dependencies}
+
+    @functools.cached_property
+    def tables(self) -> dict[int, dict[int, Any]]:
+        """The cache for the first, second and further large collections among a compensation's values."""
+        return defaultdict(dict)
 
     @functools.cached_property
     def input_parts(self) -> dict[int, Any]:
