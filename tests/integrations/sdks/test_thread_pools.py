@@ -11,6 +11,7 @@ import pytest
 from flowfabric import SyncTask, Task
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.integrations.http_steps.identities import traits_of
+from flowfabric.stores.scan import all_events
 from flowfabric.task.matching import variants
 from tests.integrations.sdks.mocks import KEY, Site, completion
 
@@ -267,3 +268,12 @@ async def test_a_block_excludes_the_work_that_other_code_gives_to_its_thread(ff,
             await asyncio.gather(in_block(), beside())
 
     assert await outcome(chat) == (None, 130)
+
+
+@pytest.mark.parametrize(("worker", "effects"), [("1", []), ("2", ["reused"])])
+async def test_a_response_that_is_reused_with_other_headers_is_published(ff, sim, two_runs, worker, effects):
+    assert await two_runs(from_worker("1", "a"), from_worker(worker, "a")) == [1]
+    events = [
+        one.event async for run in ff.runs() async for one in all_events(sim.engine.store, run.execution_id)
+    ]
+    assert [event.data["effect"] for event in events if event.name == "call_changed"] == effects

@@ -17,8 +17,10 @@ import asyncio
 import time
 from collections import defaultdict
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
 
+from flowfabric.contracts.journal import FORMAT_5, ChangedCall
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.reruns.branches import Try, current_tries
 from flowfabric.reruns.calls import engine_code
@@ -118,9 +120,10 @@ class Variants:
         if is_first_call and (earlier := self._match(group, traits)) is not None:
             number = group.numbers[traits] = group.unasked.pop(earlier)
             group.awaited.discard(number)
-            if changed := _names(earlier ^ traits):  # The record is reused although these traits differ.
+            if changed := _names(earlier ^ traits):
                 group.changes[earlier] = changed
                 self._changed_names |= changed
+                self._report_reuse(name + _suffix(number))
             return Variant(_suffix(number), self._journal, group)
         if is_first_call and any(_names(one ^ traits) < names for one, names in group.changes.items()):
             self._hold_back(name, group, traits)  # Its result has gone to a less similar call.
@@ -134,6 +137,15 @@ class Variants:
             group.numbers[traits] = len(group.traits)
             group.traits.append(traits)
         return Variant(_suffix(group.numbers[traits]), self._journal, group)
+
+    def _report_reuse(self, name: str) -> None:
+        """Publish, once for a call, that it gets a recorded result although its traits have changed."""
+        journal, key = self._journal, self._journal.peek_key(name)
+        if key in journal.recorded and journal.claim.journal_format >= FORMAT_5:
+            marker = attachment_key(attachment_key(key, Role.VARIANT, 0), Role.VARIANT, 0)
+            event = ChangedCall(name=key[0], ordinal=key[1], is_reused=True)
+            report = partial(journal.record_marker, marker, Role.VARIANT, {}, changed_call=event)
+            journal.root_log.cleanups.append(report)
 
     def _group_of(self, name: str) -> _Group:
         journal = self._journal
