@@ -141,6 +141,8 @@ class Role(StrEnum):
     """An input or a signal as its validators and ``__post_init__`` have left it in the first run."""
     LEFTOVERS = "leftovers"
     """The calls that failed attempts have made after their failures, and those that retries have reused."""
+    FATAL_ERROR = "fatal_error"
+    """An exception that has ended an attempt, for the re-run of a rollback."""
 
 
 SUFFIXES: Final = {
@@ -169,7 +171,15 @@ SUFFIXES: Final = {
 """The attachments, with the suffixes of their names."""
 
 RUN_FACTS: Final = frozenset(
-    {Role.ORDER, Role.TIMER, Role.INTERRUPTION, Role.STATE_COPY, Role.DECODED, Role.LEFTOVERS}
+    {
+        Role.ORDER,
+        Role.TIMER,
+        Role.INTERRUPTION,
+        Role.STATE_COPY,
+        Role.DECODED,
+        Role.LEFTOVERS,
+        Role.FATAL_ERROR,
+    }
 )
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
 
@@ -206,6 +216,7 @@ INTERRUPTION_NAME: Final = "left at work"
 STATE_COPY_SUFFIX: Final = "[0] copy"
 LEFTOVERS_NAME: Final = f"flowfabric leftovers{STATE_COPY_SUFFIX}"
 """A user's name with this suffix is escaped, so none can equal it."""
+FATAL_ERROR_NAME: Final = f"flowfabric fatal error{STATE_COPY_SUFFIX}"
 GROUP_STOP_SUFFIX: Final = " stop"
 """The suffix of the event, not an entry, at which a group has stopped waiting for its members' steps."""
 

@@ -17,12 +17,12 @@ import hashlib
 import math
 import sys
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
 from flowfabric.contracts.ids import plain_text
-from flowfabric.contracts.journal import FORMAT_4, JournalKind
+from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
 from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
@@ -36,6 +36,7 @@ from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
+from flowfabric.task.journal.fatal_errors import fatal_errors_of, rebuilt, store_fatal_errors
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
@@ -338,6 +339,8 @@ class Journal(Entries):
         # order. Nothing else distinguishes those steps from the steps of ordinary branches.
         is_checked = call.branch.is_calling and not call.branch.is_in_step
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
+        if self.claim.rollback is not None and self.compensations.inherited:
+            is_checked = False  # The rollback reports the compensations that a corrected input has changed.
         if new is not None and self.checks.is_rerun and is_checked and not gate.has_history_ready:
             await self.checks.verify(*new, call.branch, is_wait=is_wait)
         # A changed question is asked before the recorded calls that follow it, and has no effect to undo.
@@ -361,6 +364,11 @@ class Journal(Entries):
             )
 
     # Failures
+
+    @cached_property
+    def fatal_errors(self) -> dict[JournalKey, tuple[StepFailure, int]]:
+        """In a rollback, the errors that have ended the last attempt, with their times."""
+        return fatal_errors_of(self)
 
     def note_origin(self, error: BaseException, name: str, failure: Failure | None) -> None:
         """Remember which call raised an exception."""
@@ -390,12 +398,18 @@ class Journal(Entries):
         lease, reasons = self.leased.lease, self.reasons_of(error)
         with engine_code():
             if not lease.is_interrupted:
+                retried, claim = log.retried_failures(reasons), self.claim
                 if self.checks.follows_failure:
                     # This comes first, because the retry markers let a re-run get further.
-                    retried = log.retried_failures(reasons)
                     failed_at = min((failure.tick for failure in retried), default=None)
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, retried, failed_at))
                 await log.end_attempt(reasons)
+                if (
+                    lease.has_compensations
+                    and claim.journal_format >= FORMAT_5
+                    and not (path or claim.rollback)
+                ):
+                    await store_fatal_errors(self, retried)
             elif self.checks.follows_failure and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, (), lease.interrupted_at))
@@ -586,19 +600,28 @@ class JournalCall(Call):
         count = journal.count(journal_key, Role.RETRY) if journal.recorded else 0
         self._stored_at = attachment_key(journal_key, Role.FAILURE, count)
         entry = journal.recorded.get(self._stored_at)
+        fatal = journal.fatal_errors.get(journal_key) if entry is None and journal.repeats_failures else None
         if entry is None and journal.repeats_failures and function is not None:
             entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, count - 1))
-        if entry is None:
+        if fatal is not None:
+            stored, failed_at = fatal
+            # If compensations lie beyond the error, the rollback must wait for code that can rebuild it.
+            is_needed = entry is not None and journal.compensations.has_unreached
+            error = (
+                error_of(stored, function, journal.leased.hold_back)
+                if is_needed
+                else rebuilt(stored, function)
+            )
+        elif entry is not None:
+            stored, failed_at = journal.value_of(entry, StepFailure), entry.recorded_at
+            if stored.cancelled_after_ms is not None:
+                await self.expect_cancellation(stored.cancelled_after_ms)
+                return
+            error = error_of(stored, function, journal.leased.hold_back)
+        else:
             return
-        stored: StepFailure = journal.value_of(entry, StepFailure)
-        if stored.cancelled_after_ms is not None:
-            await self.expect_cancellation(stored.cancelled_after_ms)
-            return
-        error = error_of(stored, function, journal.leased.hold_back)
-        self.ended_at(entry.recorded_at, math.inf, is_wait=False)
-        self.fails_again(
-            error, attachment_key(journal_key, Role.RETRY, count), entry.recorded_at, stored.inner
-        )
+        self.ended_at(failed_at, math.inf, is_wait=False)
+        self.fails_again(error, attachment_key(journal_key, Role.RETRY, count), failed_at, stored.inner)
         raise error
 
     async def expect_cancellation(self, after_ms: int) -> None:
@@ -641,13 +664,14 @@ class JournalCall(Call):
         Re-runs keep raising the exception until a retry writes the entry ``marker``, which has this role.
         """
         assert self._journal_key is not None
-        self._stored_at = None
+        stored_at, self._stored_at = self._stored_at, None
         self.failure = Failure(
             journal_key=self._journal_key,
             error=error,
             branch=self.branch,
             marker=marker,
             marker_role=role,
+            stored_at=stored_at if stored_at in self._journal.recorded else None,
             recorded_at=recorded_at,
             inner_markers=inner_markers,
             on_handled=self.on_handled,
