@@ -34,7 +34,12 @@ async def settle_keys(
     command: Command[Any] | None = None
     try:
         lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
-        if claim.journal_lock not in (None, lock) and not await _suits_journal(leased, lock):
+        # A rollback reads no state: its journal has a copy.
+        if (
+            claim.journal_lock not in (None, lock)
+            and claim.rollback is None
+            and not await _suits_journal(leased, lock)
+        ):
             return HeldBack(
                 f"{JOURNAL_MISFIT}: it needs {f'the lock {lock!r}' if lock else 'no lock'}, but the journal "
                 f"has results from the state of {claim.journal_lock!r}. {JOURNAL_REMEDY}"

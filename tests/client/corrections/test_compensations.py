@@ -160,7 +160,7 @@ async def test_a_changed_compensation_is_held_back_until_the_old_input_returns(f
     assert "invoice" not in await steps_of(fork)
     await fork.cancel()
     await sim.settle()
-    assert (refunds, await fork.state()) == ([], "waiting")
+    assert (refunds, (await fork.view()).failure_category) == ([], "rollback_failed")
     await fork.replay(input=Order(100), keep_journal=True)
     await fork.wait()
     assert refunds == [100]
@@ -299,3 +299,37 @@ async def test_trust_lasts_until_the_next_correction(ff, sim, door):
     run = await again(await forked(ff, sim, Order(900), trust_journal=True))
     assert "held back" not in (await why(sim, run)).lower()
     assert "'refund'" in await why(sim, await again(run, input=Order(500)))
+
+
+@pytest.mark.parametrize("version", [None, 1])
+@pytest.mark.parametrize("name", ["Adah", ""], ids=["changed", "left out"])
+@pytest.mark.parametrize("is_fork_first", [False, True])
+async def test_a_compensation_that_does_not_fit_keeps_neither_the_others_nor_the_lock(
+    ff, sim, version, name, is_fork_first
+):
+    @ff.handler(version=version)
+    async def order(task: Task, name: str) -> None:
+        await task.on_rollback("refund", refund, 100)
+        if name:
+            await task.on_rollback("void", refund, name)
+        await task.step("pack", int)
+        await task.wait_for_signal("shipped")
+
+    @ff.handler
+    async def audit() -> None:
+        pass
+
+    run = await ff.submit(order, "Ada")
+    await sim.settle()
+    fork = await run.fork("pack", input=name, lock="orders")
+    await sim.settle()
+    for one in (fork, run) if is_fork_first else (run, fork):
+        await one.cancel()
+        await one.wait()
+    await (await ff.submit(audit, lock="orders")).result()
+    if not is_fork_first:
+        assert refunds == [100]
+        assert "void" in (await fork.view()).failure_reason
+        await fork.replay(input="Ada", keep_journal=True, lock="orders")
+        await fork.wait()
+    assert (sorted(refunds, key=str), await fork.state()) == ([100, "Ada"], "cancelled")

@@ -336,3 +336,27 @@ async def test_a_fork_from_before_set_state_changes_the_state_again(ff, sim):
         await run.fork("send")
     await (await run.fork("charge")).result()
     assert await ff.state("a") == 10
+
+
+async def test_a_fork_whose_lock_does_not_fit_is_still_rolled_back(ff, sim):
+    did = []
+
+    @ff.handler(lock=lambda account: f"account/{account}")
+    async def deposit(task: Task, account: str) -> None:
+        if await task.state(int) is None:
+            await task.set_state(1)
+            return
+        await task.on_rollback("refund", did.append, 100)
+        await task.step("send", int)
+        await task.wait_for_signal("sent")
+
+    await (await ff.submit(deposit, "a")).result()
+    run = await ff.submit(deposit, "a")
+    await sim.settle()
+    fork = await without_handlers(ff, run).fork("send", input="b")
+    await sim.settle()
+    assert "needs the lock" in await why(sim, fork)
+    for one in (run, fork):
+        await one.cancel()
+        await sim.settle()
+    assert (did, await fork.state()) == ([100], "cancelled")

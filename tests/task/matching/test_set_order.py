@@ -8,6 +8,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.codec import Encrypt
+from flowfabric.task.matching.received_sets import ReceivedSets
 from flowfabric.testing import simulate
 from tests.simulations import everywhere
 from tests.worker.reruns import why
@@ -212,3 +213,36 @@ async def test_a_pick_is_noticed_after_many_calls_whose_arguments_change(ff, sim
 
     run = await after_another_process(ff, sim, declare(ff, SOURCES["step"], pick))
     assert "another item of a set" in await why(sim, run)
+
+
+async def test_a_process_searches_only_once_for_each_changed_call(ff, sim, did, monkeypatch):
+    monkeypatch.setattr(ReceivedSets, "with_other_picks", lambda _sets, name, _values: did.append(name) or ())
+
+    @ff.handler(resident=False)
+    async def remind(task: Task):
+        for person in sorted(await task.step("find", on_call)):
+            await task.step(person.value, ignore, person, next(clock))
+            await task.sleep(60)
+
+    await (await ff.submit(remind)).result()
+    assert did == sorted(order)
+
+
+@pytest.mark.parametrize("is_concerned", [False, True])
+async def test_another_pick_holds_back_only_a_rollback_that_it_concerns(ff, sim, did, is_concerned):
+    @ff.handler(resident=False)
+    async def review(task: Task):
+        asked = []
+        await task.on_rollback("release", did.append, asked if is_concerned else "room")
+        person = next(iter(await task.step("find", on_call)))
+        await task.step("ask", ignore, person)
+        asked.append(person)
+        await task.wait_for_signal("done")
+
+    run = await ff.submit(review)
+    await sim.settle()
+    order.reverse()
+    await run.cancel()
+    await sim.settle()
+    order.reverse()
+    assert (await run.state(), did) == (("waiting", []) if is_concerned else ("cancelled", ["room"]))

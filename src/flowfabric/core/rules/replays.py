@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
+from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
 from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core.records import ChildSuccess, Execution
@@ -154,7 +155,10 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
 
 
 def _refuse_unfinished_rollback(work: Work, execution: Execution, submission: CreateExecutionArgs) -> None:
-    if execution.rollback is not None:
+    # An earlier correction may be taken back. The worker compares each compensation before it runs it.
+    if execution.rollback is not None and not (
+        execution.input_revision and execution.journal_format >= FORMAT_4
+    ):
         raise errors.ReplayNotAllowed(
             "The execution's rollback is unfinished, and needs the input that its steps ran with. Replay it "
             "with its journal and its old input first.",

@@ -2,8 +2,8 @@
 
 Functions cannot be stored, so the journal records only that a compensation was registered, and when. To
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
-and each branch blocks at its first new call. Once all branches are blocked, the handler is cancelled and the
-compensations run as steps, in reverse order.
+the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
+branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
 ``on_rollback``, or the code has changed. It is registered only if the re-run has also reached all stored
@@ -12,6 +12,7 @@ another version registers it only when its next new call has passed the check fo
 
 A re-run takes a compensation's arguments from the present input. So each registration stores their digest,
 and after a correction the handler is held back unless it registers the earlier compensations unchanged.
+A rollback runs the unchanged ones, and fails for the others.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
-from flowfabric.contracts.journal import CompensationState
+from flowfabric.contracts.journal import FORMAT_5, CompensationState
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.reruns.branches import begin_member, is_inside_step, recording
@@ -36,6 +37,7 @@ from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
+from flowfabric.task.matching.format_4.bound_values import format_4_digest
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util import arguments
 
@@ -58,6 +60,7 @@ The time is limited because the handler may hang at the point where it was origi
 """
 POLL_S: Final = 0.005
 
+CHANGED: Final = "would get other arguments than the step that it undoes ran with"
 MISSING_ADVICE: Final = (
     ". If the code has changed, restore it and replay the run with its journal. If only an earlier attempt "
     "reached the on_rollback, as in an except block that the retry did not enter, a replay cannot reach it "
@@ -81,12 +84,12 @@ async def on_rollback(
     async with journal.call(journal_key, is_optional=True) as journal_call:
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
             if journal_key in compensations.inherited:
-                if entry.fingerprint != await _fingerprint(runtime, digest):
+                if await _is_unchanged(runtime, entry.fingerprint, digest, call):
+                    compensations.inherited.remove(journal_key)
+                elif compensations.replay is None:
                     runtime.leased.hold_back(
-                        f"{JOURNAL_MISFIT}: the compensation {name!r} would get other arguments than the "
-                        f"step that it undoes ran with. {JOURNAL_REMEDY}"
+                        f"{JOURNAL_MISFIT}: the compensation {name!r} {CHANGED}. {JOURNAL_REMEDY}"
                     )
-                compensations.inherited.remove(journal_key)
             compensations.found[journal_key] = Compensation(name, journal.value_of(entry, int), options, call)
             journal_call.ended_at(entry.recorded_at, is_wait=False)
             return
@@ -107,6 +110,14 @@ async def on_rollback(
         await register()
         if journal_call.is_cancel_requested:
             raise asyncio.CancelledError
+
+
+async def _is_unchanged(runtime: Runtime, recorded: int, digest: bytes, call: functools.partial[Any]) -> bool:
+    """Return whether a compensation has the values with which it was registered."""
+    if recorded == await _fingerprint(runtime, digest):
+        return True
+    may_be_older = runtime.claim.journal_format < FORMAT_5
+    return may_be_older and recorded == await _fingerprint(runtime, format_4_digest(call, runtime.sources))
 
 
 async def _fingerprint(runtime: Runtime, digest: bytes) -> int:
@@ -157,10 +168,9 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     assert compensations.undoing is not None
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
     runtime.leased.lease.require_write()
-    runtime.matcher.require_inherited_compensations()
-    unreached = sorted(compensations.unreached)
+    unreached = sorted(compensations.unreached | compensations.inherited)
     missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
-    runtime.matcher.guard.require_compensations(unreached if compensations.unstored else missing)
+    runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
     journal.root.cancel_scopes += (compensations.undoing,)
@@ -168,7 +178,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     for journal_key, (name, _, options, call, _) in sorted(
         compensations.found.items(), key=lambda item: -item[1].number
     ):
-        if await _is_left_to_others(runtime, journal_key):
+        if journal_key in compensations.inherited or await _is_left_to_others(runtime, journal_key):
             continue
         retried = options if options.states_retries else dataclasses.replace(options, retries=RETRIES)
         invoke = None if is_async else run_branch_in_thread
@@ -183,13 +193,7 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
             )
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
-    for journal_key in missing:
-        reason = (
-            "the handler did not register this compensation again when it was re-run "
-            f"for the rollback; the re-run ended with {ending}"
-        )
-        advice = MISSING_ADVICE if journal_key == missing[0] else ""
-        failed.append((journal_key[0], LookupError(reason + advice)))
+    failed += await _errors_of_missing(runtime, missing, ending)
     if unreached:
         doubt = (
             f"it is not run, because it may be the stored compensation {unreached[0][0]!r} under a new name"
@@ -198,6 +202,26 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+
+
+async def _errors_of_missing(
+    runtime: Runtime, missing: list[JournalKey], ending: str
+) -> list[tuple[str, Exception]]:
+    """Return the name and an error for each compensation that the re-run has not registered as it was."""
+    compensations = runtime.journal.compensations
+    failed: list[tuple[str, Exception]] = []
+    for journal_key in missing:
+        if journal_key not in compensations.inherited:
+            reason = (
+                "the handler did not register this compensation again when it was re-run "
+                f"for the rollback; the re-run ended with {ending}"
+            )
+            advice = MISSING_ADVICE if journal_key == missing[0] else ""
+            failed.append((journal_key[0], LookupError(reason + advice)))
+        elif not await _is_left_to_others(runtime, journal_key):
+            cause = CHANGED if journal_key in compensations.found else "is no longer reached"
+            failed.append((journal_key[0], LookupError(f"{JOURNAL_MISFIT}: it {cause}. {JOURNAL_REMEDY}")))
+    return failed
 
 
 async def _is_left_to_others(runtime: Runtime, journal_key: JournalKey) -> bool:

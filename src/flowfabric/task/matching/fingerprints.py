@@ -258,9 +258,9 @@ def digest_of(name: str, arguments: Any) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=6).digest())
 
 
-def encoded_size(arguments: Any) -> int:
-    """Return the number of bytes that ``digest_of`` hashes for these arguments."""
+def encoded(arguments: Any) -> bytes:
+    """Return the data that ``digest_of`` hashes for these arguments, without sorting it."""
     try:
-        return len(_encode_unsorted(arguments))
+        return _encode_unsorted(arguments)
     except Exception:  # noqa: BLE001 - as in digest_of
-        return 0
+        return b""

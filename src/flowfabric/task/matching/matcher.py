@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
 from flowfabric.core.roles import JournalKey, Role
+from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.retries import Format4Retries
@@ -45,6 +46,7 @@ class Matcher:
     """
 
     follows_failure = False
+    _misdelivery: tuple[str, dict[JournalKey, bytes]] | None = None
     correction: Correction | None = None
 
     def __init__(
@@ -102,9 +104,16 @@ class Matcher:
         """Compare a call with its entry, if it has one; see ``JournalGuard.compare``."""
         if self._journal.recorded:
             recorded = 0 if entry is None else entry.fingerprint
-            self.guard.compare(journal_key, recorded, fingerprint, arguments, digest)
+            if reason := self.guard.compare(journal_key, recorded, fingerprint, arguments, digest):
+                self._refuse_misdelivery(reason)
         if entry is not None and self.correction is not None:
             self.correction.compare(journal_key, fingerprint)
+
+    def _refuse_misdelivery(self, reason: str) -> None:
+        """Hold the execution back. A rollback goes on, to see whether this concerns its compensations."""
+        if not self._journal.repeats_failures:
+            self._journal.leased.hold_back(reason)
+        self._misdelivery = self._misdelivery or (reason, self._compensation_digests())
 
     async def verify(self, journal_key: JournalKey, role: Role, branch: Branch, *, is_wait: bool) -> None:
         """Check that no recorded step was skipped before a new call starts."""
@@ -154,3 +163,19 @@ class Matcher:
                 f"{JOURNAL_MISFIT}: the handler no longer reaches {missing[0][0]!r}, so the step before it "
                 f"could not be undone. {JOURNAL_REMEDY}"
             )
+
+    def require_compensations(self, missing: Sequence[JournalKey]) -> None:
+        """Hold a rollback back if its re-run lacks compensations, or may have given them wrong values."""
+        inherited = self._journal.compensations.inherited
+        self.guard.require_compensations([key for key in missing if key not in inherited])
+        if self._misdelivery is not None and not inherited:
+            reason, before = self._misdelivery
+            if missing or before != self._compensation_digests():
+                self._journal.leased.hold_back(reason)
+
+    def _compensation_digests(self) -> dict[JournalKey, bytes]:
+        reached, sources = (
+            self._journal.compensations.found | self._journal.compensations.unstored,
+            self._sources(),
+        )
+        return {key: bound_digest(one.call, sources) for key, one in reached.items()}

@@ -17,8 +17,9 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec.type_shapes import shape_of
-from flowfabric.task.matching.fingerprints import encoded_size
-from flowfabric.task.matching.user_values import record_fields
+from flowfabric.task.matching.fingerprints import encoded
+from flowfabric.task.matching.user_values import items_of, members_of, record_fields
+from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -29,6 +30,12 @@ RUN_EFFORT_MAX: Final = 10 * EFFORT_MAX
 """The bytes of arguments that one run may go through for all its calls together."""
 _EFFORT_PER_TRY: Final = 50
 _DEPTH_MAX: Final = 3
+
+
+@functools.lru_cache(1_024)
+def searched_calls(_execution_id: str, _release: str) -> set[int]:
+    """Return the recorded fingerprints that this process has searched in vain. Its sets keep their order."""
+    return set()
 
 
 class ReceivedSets:
@@ -42,26 +49,29 @@ class ReceivedSets:
         self._effort: Counter[str] = Counter()
         self._total_effort = 0
 
+    def __bool__(self) -> bool:
+        return bool(self._sets)
+
     def note(self, value: Any, kind: Any) -> None:
         """Remember the sets in a value that was decoded as ``kind``."""
         pending = [value] if kind is not Any and _may_hold_sets(kind) else []
         seen = set()
         for part in pending:
-            if isinstance(part, AbstractSet):
-                if len(items := frozenset(item for item in part if isinstance(item, (str, Enum)))) > 1:
+            if issubclass(type(part), (set, frozenset)):
+                if len(items := frozenset(one for one in members_of(part) if is_a(one, (str, Enum)))) > 1:
                     bisect.insort(self._sets, items, key=len)
             elif id(part) not in seen:
                 seen.add(id(part))
-                fields = part if isinstance(part, dict) else record_fields(part)
-                inner = part if isinstance(part, (list, tuple)) else (fields or {}).values()
+                fields = items_of(part) if issubclass(type(part), dict) else record_fields(part)
+                inner = members_of(part) if issubclass(type(part), (list, tuple)) else (fields or {}).values()
                 pending += [one for one in inner if type(one) not in (str, int, float)]
 
     def with_other_picks(self, name: str, values: Sequence[Any]) -> Iterator[Sequence[Any]]:
         """Yield a call's values with an item replaced by another one of its set, in one place or in all."""
-        if not self._sets or self._effort[name] > EFFORT_MAX or self._total_effort > RUN_EFFORT_MAX:
+        if self._effort[name] > EFFORT_MAX or self._total_effort > RUN_EFFORT_MAX:
             return
-        effort = _EFFORT_PER_TRY + encoded_size(values)
-        for changed in self._tries(list(values)):
+        effort = _EFFORT_PER_TRY + len(data := encoded(values))
+        for changed in self._tries(list(values), data.decode(errors="replace")):
             self._effort[name] += effort
             self._total_effort += effort
             if self._effort[name] > EFFORT_MAX:
@@ -69,12 +79,14 @@ class ReceivedSets:
             if changed is not None:
                 yield changed
 
-    def _tries(self, values: list[Any]) -> Iterator[list[Any] | None]:
+    def _tries(self, values: list[Any], text: str) -> Iterator[list[Any] | None]:
         """Yield the changed values, and None for each search for an item."""
         for items in self._sets:
             for item in items:
-                (search := _Replacement(item, item, None)).apply(values)
                 yield None
+                if _text_of(item) not in text:
+                    continue
+                (search := _Replacement(item, item, None)).apply(values)
                 for other in items - {item} if search.found else ():
                     for place in (None, *range(search.found if search.found > 1 else 0)):
                         yield _Replacement(item, other, place).apply(values)
@@ -90,7 +102,7 @@ class _Replacement:
 
     def apply(self, value: Any, depth: int = _DEPTH_MAX) -> Any:
         kind = type(value)
-        if value is self._item:
+        if value is self._item or (kind is str and value == self._text != ""):
             return self._other if self._is_chosen() else value
         if kind is str and self._text and self._text in value:
             return re.sub(rf"(?<![^\W_]){re.escape(self._text)}(?![^\W_])", self._word, value)
@@ -110,7 +122,7 @@ class _Replacement:
 
 def _text_of(item: str | Enum) -> str:
     """Return an item's text, or an empty string for an enum member whose value is not a string."""
-    text = item.value if isinstance(item, Enum) else item
+    text = item if type(item) is str or not isinstance(item, Enum) else item._value_
     return text if isinstance(text, str) else ""
 
 

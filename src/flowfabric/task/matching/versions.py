@@ -32,7 +32,7 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.fingerprints import fingerprinted_values
-from flowfabric.task.matching.received_sets import ReceivedSets
+from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
@@ -99,24 +99,21 @@ class JournalGuard:
         current: int,
         arguments: Any,
         digest: Callable[[str, Any], int],
-    ) -> None:
-        """Compare a call's fingerprint with the recorded fingerprint, which is 0 if there is no entry.
+    ) -> str:
+        """Return the evidence that recorded results go to the wrong calls, or else an empty string.
 
-        Different arguments alone do not prove a mismatch, since arguments such as timestamps, ids or an LLM
-        prompt may legitimately change. ``arguments`` is a step's function, or else the values that
-        ``digest`` turns into the fingerprint.
-
-        Raises:
-            HeldBackInterrupt: recorded results have been returned to the wrong calls.
+        ``recorded`` is the entry's fingerprint, or 0 without one. Different arguments alone prove nothing,
+        since timestamps, ids or an LLM prompt may legitimately change. ``arguments`` is a step's function,
+        or else the values that ``digest`` turns into the fingerprint.
         """
         if not (recorded or self._misdelivered):
-            return
+            return ""
         if recorded == (current := self._leased.stored_fingerprint(current)):
-            return
+            return ""
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
             if self._correction is not None:
                 self._correction.require_trusted(other)
-            self._leased.hold_back(
+            return (
                 f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was recorded with, "
                 "and the latter now has different arguments. Make the calls in the same order in every run: "
                 "sort any set that you iterate over, and take the items from the handler's input or from a "
@@ -124,25 +121,32 @@ class JournalGuard:
             )
         if recorded:
             self._misdelivered[recorded] = journal_key
-            self._require_same_pick(journal_key, recorded, arguments, digest)
+        if recorded and self._is_other_pick(journal_key, recorded, arguments, digest):
+            return (
+                f"{self._shown(journal_key)} is given another item of a set than it was recorded with, "
+                "because the order of a set differs between processes. Sort the set before you iterate "
+                "over it or pick from it"
+            )
+        return ""
 
-    def _require_same_pick(
+    def _is_other_pick(
         self, journal_key: JournalKey, recorded: int, arguments: Any, digest: Callable[[str, Any], int]
-    ) -> None:
-        """Hold the execution back if a call differs from its record only in an item of a received set.
+    ) -> bool:
+        """Return whether a call differs from its record only in an item of a received set.
 
         After a corrected input the set itself may differ, and a handler may pick by its attempt's number.
         """
-        if self._correction is not None or self._journal.has_read_run_state:
-            return
+        if not self.received_sets or self._correction is not None or self._journal.has_read_run_state:
+            return False
+        searched = searched_calls(self._leased.submitter_id, self._journal.release)
+        if recorded in searched:
+            return False
         values = fingerprinted_values(arguments) if isinstance(arguments, partial) else arguments
         for picks in self.received_sets.with_other_picks(journal_key[0].rpartition(" > ")[2], values):
             if self._leased.stored_fingerprint(digest(journal_key[0], picks)) == recorded:
-                self._leased.hold_back(
-                    f"{self._shown(journal_key)} is given another item of a set than it was recorded with, "
-                    "because the order of a set differs between processes. Sort the set before you iterate "
-                    "over it or pick from it"
-                )
+                return True
+        searched.add(recorded)
+        return False
 
     async def verify(self, journal_key: JournalKey, role: Role, branch: Branch, *, is_wait: bool) -> None:
         """Check that no recorded step was skipped before a new call starts.
