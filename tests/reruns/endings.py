@@ -72,3 +72,9 @@ def ending(app, request, monkeypatch):
 async def tick():
     while True:
         await asyncio.sleep(0.01)
+
+
+class Observed(list):
+    """A list through which a test watches a handler's tasks. An ordinary list would share them."""
+
+    __module__ = "flowfabric.testing"  # The engine does not search its own objects.

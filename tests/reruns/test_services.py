@@ -3,13 +3,14 @@
 import asyncio
 import functools
 import importlib.util
-from collections import OrderedDict
+from collections import OrderedDict, UserDict, deque
+from weakref import WeakValueDictionary
 
 import anyio
 import pytest
 
 from flowfabric import Depends, Task
-from tests.reruns.endings import tick
+from tests.reruns.endings import Observed, tick
 from tests.worker.stage import until, working
 
 POOL = """
@@ -31,7 +32,7 @@ async def test_the_tasks_of_libraries_and_finished_steps_continue(ending, tmp_pa
     path.write_text(POOL)
     spec = importlib.util.spec_from_file_location("pools", path)
     spec.loader.exec_module(pools := importlib.util.module_from_spec(spec))
-    pool, tasks = pools.Pool(), []
+    pool, tasks = pools.Pool(), Observed()
 
     async def body(task):
         pool.open()
@@ -82,7 +83,7 @@ class Batcher:
 
 @pytest.mark.parametrize("start", ["start", "start_pool", "connect"])
 async def test_a_task_continues_if_a_function_outside_the_handler_has_started_it(ending, start):
-    tasks = []
+    tasks = Observed()
 
     async def body(task):
         started = getattr(Batcher(), start)()
@@ -143,6 +144,23 @@ def start_for(task):
     return asyncio.create_task(tick())
 
 
+class Cache:
+    def __init__(self):
+        self._entries = OrderedDict((number, [number]) for number in range(2_000))
+
+    def put(self, key, value):
+        self._entries[key] = (60, value)
+
+
+SERVICES, RECENT, CACHE, MAPPING, WEAK = [None] * 2_000, deque(), Cache(), UserDict(), WeakValueDictionary()
+KEPT.update(range(2_000))
+cache = functools.cache(Cache)
+
+
+def register(started):
+    SERVICES.append(started)
+
+
 STARTS = {
     "FLUSHER = started = create_task(tick())": True,
     "REFRESHES['token'] = started = create_task(tick())": True,
@@ -159,11 +177,22 @@ STARTS = {
     "started = create_task(drain_state(STATE))": True,
     "started = start_for(task)": False,
     "started = create_task(Batcher().report_to(task))": False,
-    "started = spawn(tick())": False,
-    "KEPT.add(started := create_task(tick()))": False,
+    "SERVICES.append(started := create_task(tick()))": True,
+    "alias = SERVICES; alias.append(started := create_task(tick()))": True,
+    "RECENT.append(started := create_task(tick()))": True,
+    "CACHE.put('rates', started := create_task(tick()))": True,
+    "cache().put('rates', started := create_task(tick()))": True,
+    "MAPPING['rates'] = started = create_task(tick())": True,
+    "WEAK['rates'] = started = create_task(tick())": True,
+    "register(started := create_task(tick()))": True,
+    "CACHE.put('all', asyncio.gather(started := create_task(tick()), return_exceptions=True))": True,
+    "own = Cache(); own.put('rates', started := create_task(tick()))": False,
+    "own = [started := create_task(tick())]": False,
+    "started = spawn(tick())": True,
+    "KEPT.add(started := create_task(tick()))": True,
     "[started] = [create_task(tick()) for _ in 'a']": False,
     "[started] = (create_task(tick()) for _ in 'a')": False,
-    "[started] = [spawn(tick()) for _ in 'a']": False,
+    "[started] = [spawn(tick()) for _ in 'a']": True,
     "alias = refreshes(); alias['token'] = started = create_task(tick())": True,
     "REFRESHES['token'] = (60, started := create_task(tick()))": True,
     "alias = outbox(); started = create_task(drain(alias))": True,
@@ -185,11 +214,35 @@ async def body(task):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("start", STARTS)
 async def test_a_task_that_handler_code_starts_continues_only_if_others_can_use_it(ending, start):
-    tasks = []
+    tasks = Observed()
     module = globals() | {"tasks": tasks, "ending": ending, "create_task": asyncio.create_task}
     exec(BODY.format(start), module)  # noqa: S102 - the statement must stand in the handler's own code
     await ending.run(module["body"])
     assert (not tasks[0].done()) == STARTS[start]
+    tasks[0].cancel()
+
+
+@pytest.mark.parametrize("place", ["local list", "outer closure", "dependency"])
+async def test_a_task_in_a_list_continues_unless_the_list_is_the_handlers_own(app, place):
+    tasks, outer = Observed(), []
+
+    async def registry():
+        return []
+
+    @app.handler
+    async def job(task: Task, given=Depends(registry, scope="worker")):
+        def start():
+            tasks.append(started := asyncio.create_task(tick()))
+            {"local list": own, "outer closure": outer, "dependency": given}[place].append(started)
+
+        own = []
+        start()
+        await task.wait_for_signal("never")
+
+    async with working(app) as worker:
+        await app.submit(job)
+        await until(lambda: tasks and not worker.leases)
+    assert tasks[0].done() == (place == "local list")
     tasks[0].cancel()
 
 
@@ -210,14 +263,14 @@ async def test_a_fetch_that_other_runs_share_survives_the_branch_that_started_it
         await asyncio.sleep(0)
         await ending.reach(task)
 
-    client, prefetches = Client(), []
+    client, prefetches = Client(), Observed()
     await ending.run(body)
     assert [prefetches[0].done(), client.in_flight["token"].done()] == [True, False]
     client.in_flight["token"].cancel()
 
 
 async def test_a_task_that_a_callback_starts_continues(ending):
-    tasks = []
+    tasks = Observed()
 
     async def body(task):
         asyncio.get_running_loop().call_soon(asyncio.create_task, serve())

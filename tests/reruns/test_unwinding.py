@@ -11,7 +11,7 @@ from flowfabric.contracts import ReadJournalArgs, RevokeLeaseArgs
 from flowfabric.reruns import unwinding
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.lease import Stop
-from tests.reruns.endings import Ending, tick
+from tests.reruns.endings import Ending, Observed, tick
 from tests.worker.stage import until, working
 
 
@@ -70,7 +70,7 @@ async def test_no_call_in_a_finally_block_begins_or_writes(app, ending, did, pla
         tasks.append(asyncio.create_task(clean_up_after(task, asyncio.sleep(3_600))))
         await ending.reach(task)
 
-    tasks = []
+    tasks = Observed()
     run = await ending.run(body)
     await asyncio.gather(*tasks, return_exceptions=True)
     assert refused == [(name, False) for name in CALLS]
@@ -186,7 +186,7 @@ BACKGROUND = {
 async def test_no_background_task_keeps_running(ending, background, monkeypatch):
     monkeypatch.setattr(unwinding, "AWAITED_S", 0.01)
     monkeypatch.setattr(unwinding, "CLEANUP_S", 0.02)
-    tasks = []
+    tasks = Observed()
 
     async def body(task):
         tasks.append(asyncio.create_task(BACKGROUND[background](task)))
@@ -198,7 +198,7 @@ async def test_no_background_task_keeps_running(ending, background, monkeypatch)
 
 
 async def test_a_handler_without_a_task_parameter_leaves_no_task_when_it_is_handed_over(app):
-    tasks = []
+    tasks = Observed()
 
     @app.handler
     async def job():
@@ -215,7 +215,7 @@ async def test_a_handler_without_a_task_parameter_leaves_no_task_when_it_is_hand
 async def test_a_loop_that_takes_interrupts_for_results_ends(ending, how, monkeypatch):
     monkeypatch.setattr(unwinding, "REPEATS_S", 0.01)
     monkeypatch.setattr(unwinding, "CLEANUP_S", 0.02)
-    tasks = []
+    tasks = Observed()
 
     async def repeat(task):
         tasks.append(asyncio.current_task())
@@ -238,7 +238,7 @@ async def test_a_loop_that_takes_interrupts_for_results_ends(ending, how, monkey
 async def test_cleanup_code_runs_to_its_end(ending, did, monkeypatch):
     monkeypatch.setattr(unwinding, "AWAITED_S", 60)
     monkeypatch.setattr("flowfabric.worker.worker.HAND_OVER_S", 60)
-    tasks, flushed = [], asyncio.Queue()
+    tasks, flushed = Observed(), asyncio.Queue()
 
     async def close(name):
         for _ in range(10):
@@ -365,7 +365,7 @@ async def test_a_handler_that_ignores_its_held_back_branch_is_cancelled(app, mon
 @pytest.mark.parametrize("place", ["handler", "background task"])
 async def test_a_refused_call_in_a_finally_block_cuts_no_other_cleanup_short(ending, did, place, monkeypatch):
     monkeypatch.setattr(unwinding, "REPEATS_S", 0)
-    tasks = []
+    tasks = Observed()
 
     async def closing(task, awaitable):
         try:
@@ -386,7 +386,7 @@ async def test_a_refused_call_in_a_finally_block_cuts_no_other_cleanup_short(end
 
 
 async def test_a_dependency_closes_while_the_tasks_that_it_needs_still_run(ending, did):
-    tasks = []
+    tasks = Observed()
 
     async def audit():
         queues = []

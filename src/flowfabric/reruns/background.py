@@ -88,7 +88,7 @@ def has_background_calls(run: BranchingRun) -> bool:
     }
     if any(branch.may_call or branch.is_member for branch in branches.values()):
         return True
-    own = OwnTasks(run)
+    own = OwnTasks(run, with_stored=True)  # A task in a shared list may still work for this run alone.
     for task, branch in branches.items():
         if _may_call(task, run.package, is_own=branch in own):
             branch.may_call = True

@@ -9,22 +9,24 @@ those runs, while sparing a task only lets it run on. So a task is the handler's
   A task that any other function starts, such as ``batcher.start()`` or a library, is spared.
 
 Handler code may start a service too. So the second reason does not apply to a method, to a task that uses a
-queue from outside, to one that is stored in a global variable, an attribute or a dictionary, or to the
-tasks that these start. Neither reason applies in a finished step, or in a task group outside the handler.
+queue from outside, to one that is stored outside the handler's own variables, or to the tasks that
+these start. Neither reason applies in a finished step, or in a task group outside the handler.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
+from collections import deque
 from contextlib import suppress
 from itertools import islice
-from types import MemberDescriptorType, ModuleType
+from types import CodeType, CoroutineType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
+from weakref import ref
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from types import CodeType, FrameType
 
     from flowfabric.reruns.branches import Branch, BranchingRun
 
@@ -32,10 +34,13 @@ SEARCH_DEPTH: Final = 4
 """How many attributes and keys are followed from a variable, as in ``app.state.tasks[key]``."""
 NEWEST_ENTRIES: Final = 1_000
 """How many of a container's entries are searched for a task that handler code has just stored."""
+OBJECTS_MAX: Final = 1_000
+"""How many shared objects are opened, nearest first. A task beyond them counts as not stored."""
 
 _GROUP_MODULES: Final = ("asyncio.taskgroups", "anyio._backends._asyncio")
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _UNSEARCHED_PACKAGES: Final = ("builtins", "flowfabric", "asyncio", "_asyncio")
+_SCHEDULERS: Final = ("flowfabric", "asyncio", "_asyncio", "anyio", "uvloop")  # They only run a task.
 _WAITING_MODULES: Final = ("asyncio.tasks", "asyncio.locks", "asyncio.queues", "flowfabric.")
 TASK_MODULES: Final = ("flowfabric.task.task", "flowfabric.task.sync")
 
@@ -68,11 +73,11 @@ def note_start(
 class OwnTasks:
     """The branches that end with an interrupted handler. An instance serves one look at them."""
 
-    def __init__(self, run: BranchingRun) -> None:
-        self._run = run
-        self._found: dict[tuple[int, CodeType, int], set[int]] = {}
-        self._searched: list[object] = []
-        """The objects whose ids are keys of ``_found``, so that no id is used again."""
+    def __init__(self, run: BranchingRun, *, with_stored: bool = False) -> None:
+        self._run, self._with_stored = run, with_stored
+        self._shared_ids: set[int] = set()
+        self._roots: set[tuple[int, CodeType]] = set()
+        self._found: dict[tuple[int, CodeType, int], tuple[object, set[int]]] = {}  # It keeps its ids in use.
 
     def __contains__(self, branch: Branch) -> bool:
         if branch.is_shared or self._run.is_left_behind(branch):
@@ -93,7 +98,7 @@ class OwnTasks:
         if is_helper and not _is_method(starter.f_code.co_qualname):
             # A function such as `spawn(coroutine)` starts the task on behalf of its caller.
             starter = _outside_comprehensions(starter.f_back) or starter
-        if not self._is_handler_code(starter):
+        if not self._is_handler_code(starter) or (not self._with_stored and self._is_stored(branch, starter)):
             return False
 
         # A local variable may refer to a shared object too, so only the task itself does not count.
@@ -121,18 +126,38 @@ class OwnTasks:
                 return True
         return _has_task(frame)
 
+    def _is_stored(self, branch: Branch, starter: FrameType) -> bool:
+        """Return whether the starter's globals, arguments or outer closure lead to a branch's task."""
+        handler, code = inspect.unwrap(self._run.function), starter.f_code
+        outer = getattr(handler, "__code__", code)
+        # In the closure of a function inside the handler, only the handler's arguments need a search.
+        kept = outer.co_varnames if code.co_qualname.startswith(f"{outer.co_qualname}.") else code.co_freevars
+        enclosed = [starter.f_locals.get(name) for name in code.co_freevars if name in kept]
+        names = [name for one in (code, *code.co_consts) if type(one) is CodeType for name in one.co_names]
+        roots = [*_arguments(starter), *enclosed, *map(starter.f_globals.get, names), handler]
+        pending = [(root, code) for root in roots if (id(root), code) not in self._roots]
+        self._roots.update((id(root), code) for root in roots)
+        for value, user in islice(pending, OBJECTS_MAX):
+            with suppress(Exception):  # Another thread may be changing the value.
+                naming = value.__code__ if type(value) is FunctionType else user
+                parts = filter(gc.is_tracked, _held_by(value, naming, self._run.own_branches()))
+                new = [part for part in parts if id(part) not in self._shared_ids or type(part) is ModuleType]
+                self._shared_ids.update(map(id, new))
+                pending += [(part, naming) for part in new[: OBJECTS_MAX // 20]]
+        return id(branch.caller) in self._shared_ids
+
     def _tasks_and_queues(self, values: Iterable[object], code: CodeType, depth: int = 0) -> set[int]:
         """Return the ids of the tasks and queues that some code can reach from these values."""
         found: set[int] = set()
+        lists = (list, tuple) if depth else ()  # A variable's list counts only if `_is_stored` finds it.
         for value in values:
+            is_object = str(type(value).__module__).partition(".")[0] not in _UNSEARCHED_PACKAGES
             if _is_a(value, asyncio.Task, asyncio.Queue):
                 found.add(id(value))
-            # A variable that is a list or a set of tasks only keeps them alive.
-            elif depth < SEARCH_DEPTH and (_has_parts(value) or (depth and _is_a(value, list, tuple))):
+            elif depth < SEARCH_DEPTH and (is_object or _is_a(value, dict, ModuleType, type, *lists)):
                 if (key := (id(value), code, depth)) not in self._found:
-                    self._searched.append(value)
-                    self._found[key] = self._tasks_and_queues(_parts(value, code), code, depth + 1)
-                found |= self._found[key]
+                    self._found[key] = value, self._tasks_and_queues(_parts(value, code), code, depth + 1)
+                found |= self._found[key][1]
         return found
 
 
@@ -186,9 +211,20 @@ def _is_a(value: object, *kinds: type) -> bool:
     return issubclass(type(value), kinds)
 
 
-def _has_parts(value: object) -> bool:
-    package = str(type(value).__module__).partition(".")[0]
-    return _is_a(value, dict, ModuleType, type) or package not in _UNSEARCHED_PACKAGES
+def _held_by(value: Any, code: CodeType, tasks: Iterable[object]) -> Iterable[object]:
+    """Return what an object holds or a function uses. A set has no newest end, so ``tasks`` are looked up."""
+    package = str((value if type(value) is FunctionType else type(value)).__module__).partition(".")[0]
+    if (package in _SCHEDULERS and not _is_a(value, asyncio.Queue)) or _is_a(value, FrameType, CoroutineType):
+        return getattr(value, "_children", ()) if package == "asyncio" else ()  # The members of a `gather`.
+    if type(value) is FunctionType:
+        return [value.__closure__, value.__defaults__, *map(value.__globals__.get, code.co_names)]
+    if _is_a(value, set):
+        return [*set.intersection(value, tasks), *islice(set.__iter__(value), NEWEST_ENTRIES)]
+    if _is_a(value, dict):
+        return [*_parts(value, code), *islice(dict.__reversed__(value), NEWEST_ENTRIES)]
+    if type(value) in (list, tuple, deque, ModuleType):
+        return _parts(value, code) if type(value) is ModuleType else islice(reversed(value), NEWEST_ENTRIES)
+    return [ref.__call__(value)] if _is_a(value, ref) else gc.get_referents(value)[:NEWEST_ENTRIES]
 
 
 def _parts(value: Any, code: CodeType) -> list[object]:
