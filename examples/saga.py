@@ -19,10 +19,11 @@ async def cancel(booking: str) -> None:
     print("Cancelled the", booking)
 
 
-@ff.handler(retries=3)
+@ff.handler
 async def book_trip(task: Task, city: str) -> None:
+    patient = task.with_options(retries=3)
     for service in ("hotel", "car", "flight"):
-        booking = await task.step(f"book {service}", book, service, city)
+        booking = await patient.step(f"book {service}", book, service, city)
         await task.on_rollback(f"cancel {service}", cancel, booking)
 
 

@@ -1,7 +1,7 @@
 """Call fingerprints: digests of a call's name and of the plain data among its arguments.
 
 ``JournalGuard`` compares fingerprints to detect a recorded result that is returned to the wrong call.
-A fingerprint selects an entry only among a failed attempt's reactions; see ``failed_cleanups``.
+A fingerprint selects an entry only among a failed attempt's records in a journal of format 4.
 """
 
 from __future__ import annotations
