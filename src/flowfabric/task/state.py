@@ -89,12 +89,15 @@ class RunState:
 
     async def _load(self, lock: str) -> tuple[bytes | None, str | None]:
         leased, revision = self._journal.leased, self._journal.claim.state_revision
-        is_rollback, prefix = self._journal.claim.rollback is not None, _copy_prefix(lock)
-        for (name, _), entry in self._journal.recorded.items() if is_rollback else ():
-            if name.startswith(prefix) and role_of(entry) is Role.STATE_COPY:
-                encoding = name[len(prefix) : -len(STATE_COPY_SUFFIX)]
-                leased.require_decoded(entry.value, f"{encoding}+{CODED}")
-                return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
+        is_rollback = self._journal.claim.rollback is not None
+        entries = self._journal.recorded.values() if is_rollback else ()
+        if copies := [entry for entry in entries if role_of(entry) is Role.STATE_COPY]:
+            # After a corrected input, the steps may have run with the state of another lock.
+            prefix = _copy_prefix(lock)
+            entry = next((one for one in copies if one.name.startswith(prefix)), copies[-1])
+            encoding = entry.name[len(prefix) : -len(STATE_COPY_SUFFIX)]
+            leased.require_decoded(entry.value, f"{encoding}+{CODED}")
+            return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
         if not revision:
             return None, None
         info = await leased.execute(ReadLockArgs(namespace=leased.namespace, lock=lock))
