@@ -207,8 +207,8 @@ class GateLog:
             await failure.on_handled()
             failure.recorded_at = failure.recorded_at or self.now_ms
 
-    async def store_failures(self, failures: Sequence[Failure], *, with_order: bool) -> None:
-        """Store failures that end the attempt, so that a rehearsal or a rollback can raise them again.
+    async def store_failures(self, failures: Sequence[Failure]) -> None:
+        """Store the failures that end the attempt, and the event order, so that a rehearsal sees them.
 
         Unlike ``save``, this runs no cleanups, because a retry still needs the calls' waits and children.
         """
@@ -217,7 +217,7 @@ class GateLog:
         wanted, unstored = set(failures), self._unstored
         self._unstored = [failure for failure in unstored if failure not in wanted]
         await asyncio.gather(*(self._store(failure) for failure in unstored if failure in wanted))
-        if with_order and not self._order.is_saved:
+        if not self._order.is_saved:
             await self._store_change(self._order.take_change(), self._writer)
 
     @property

@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
 from pathlib import PurePath
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -46,7 +46,7 @@ class Purpose(NamedTuple):
     follows: Any
 
 
-def _plain(value: Any) -> Any:
+def plain_form(value: Any) -> Any:
     """Return a Pydantic model's fields or a bound call's input, or None for an object such as a client."""
     if is_a(value, BoundCall):
         is_plain = value.handler.parameters.is_plain(value.arguments)
@@ -54,15 +54,8 @@ def _plain(value: Any) -> Any:
     return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
 
 
-def _only_plain(value: Any) -> Any:
-    if (plain := _plain(value)) is None:
-        raise TypeError("not plain data")
-    return plain
-
-
-_encode: Final = msgspec.msgpack.Encoder(enc_hook=_plain, order="deterministic").encode
-_encode_unsorted: Final = msgspec.msgpack.Encoder(enc_hook=_plain).encode
-_encode_plain: Final = msgspec.msgpack.Encoder(enc_hook=_only_plain).encode
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=plain_form, order="deterministic").encode
+_encode_unsorted: Final = msgspec.msgpack.Encoder(enc_hook=plain_form).encode
 
 
 def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
@@ -109,57 +102,14 @@ def purpose_of(arguments: Any) -> Purpose | None:
     return vars(arguments.func).get(_PURPOSE) if is_function else None
 
 
-def hidden_objects(function: functools.partial[Any]) -> list[Any]:
-    """Return what a step is given beyond its fingerprint, such as a client or the object of a method."""
-    hidden = []
-    for one in (function.func, *values_of(function)):
-        if callable(one):
-            hidden.append(getattr(one, "__self__", one))
-        elif not _is_plain(one):
-            hidden.append(one)
-    return hidden
-
-
-def has_plain_arguments(function: functools.partial[Any]) -> bool:
-    """Return whether a step has arguments, and ``fingerprint_of_step`` covers all that it is given."""
-    given = values_of(function)
-    if any(map(_binds_values, (function.func, *filter(callable, given)))):
-        return False
-    arguments = [one for one in given if not callable(one)]
-    return bool(arguments) and all(map(_is_plain, arguments))
-
-
-def _is_plain(value: Any) -> bool:
-    with suppress(Exception):  # encoding fails for other objects, cycles and huge integers
-        return bool(_encode_plain(_text(value)))
-    return False
-
-
-def _binds_values(function: Any) -> bool:
-    """Return whether a callable may carry data, as a method carries its object."""
-    if isinstance(function, FunctionType):
-        return bool(function.__closure__ or (function.__defaults__ and "<" in function.__qualname__))
-    owner = getattr(function, "__self__", function)
-    return not is_a(owner, (type, ModuleType))
-
-
-def values_of(arguments: Any) -> Sequence[Any]:
-    """Return the values among a step's function with its arguments, or among another call's arguments."""
-    if (purpose := purpose_of(arguments)) is not None:
-        return (purpose.subject,)
-    if isinstance(arguments, functools.partial):
-        return *arguments.args, *arguments.keywords.values()
-    return arguments if isinstance(arguments, (list, tuple)) else ()
-
-
 def value_digest(value: Any) -> int:
     """Return the digest of a single argument or result."""
     try:
-        data = _encode_unsorted(_text(value))
+        data = _encode_unsorted(path_as_text(value))
     except Exception:  # noqa: BLE001 - as in digest_of
         return 0
     if len(data) < _LARGE_BYTES:
-        return digest_of("value", [_text(value)])
+        return digest_of("value", [path_as_text(value)])
     # Sorting a large dict takes far longer than encoding it, and a loop passes it to each of its steps.
     key = hashlib.sha256(data).digest()
     if (digest := _large_digests.get(key)) is None:
@@ -169,7 +119,8 @@ def value_digest(value: Any) -> int:
     return digest
 
 
-def _text(value: Any) -> Any:
+def path_as_text(value: Any) -> Any:
+    """Return a path's text, or any other value as it is."""
     return str(value) if is_a(value, PurePath) else value
 
 

@@ -18,12 +18,10 @@ from flowfabric.task.matching.call_sites import reacting_path
 from flowfabric.task.matching.fingerprints import (
     digest_of,
     function_digest,
-    has_plain_arguments,
-    hidden_objects,
     purpose_of,
     value_digest,
-    values_of,
 )
+from flowfabric.task.matching.format_4.arguments import has_plain_arguments, hidden_objects, values_of
 from flowfabric.task.matching.format_4.carried_values import Carried, carried_by
 from flowfabric.task.matching.format_4.failed_cleanups import VALUES_MAX, CleanupCall, FailedCleanups
 from flowfabric.task.matching.format_4.reactions import MadeCall, call_site, reactions

@@ -218,7 +218,7 @@ class Retries:
             order = None
             if not ending.path:
                 if not has_timed_out:
-                    await journal.root_log.store_failures(ending.retried, with_order=True)
+                    await journal.root_log.store_failures(ending.retried)
                 order = journal.root_log.next_key
             failed = [
                 FailedCall(
