@@ -174,3 +174,12 @@ def test_what_lies_beyond_the_limits_is_unknown(monkeypatch):
 def test_the_digest_of_format_4_is_as_it_was_stored():
     value = [linked(1, 4), table(1, 200), Level.LOW, {1.5, "a"}, date(2030, 1, 1), Order(other=1)]
     assert format_4_digest(partial(print, value), sources()).hex()[:16] == "a11f06d985718dfc"
+
+
+def test_many_short_collections_count_as_a_large_one():
+    pages, large = [list(range(200)) for _ in range(200)], {}
+    first = of_call(pages, large)
+    pages[0][0] = 5
+    assert of_call(pages, large) == first
+    pages[0] = pages[0].copy()
+    assert of_call(pages, large) != first

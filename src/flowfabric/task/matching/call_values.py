@@ -15,7 +15,7 @@ import zlib
 from collections import deque
 from functools import cached_property, partial
 from itertools import chain
-from operator import itemgetter, methodcaller
+from operator import is_, itemgetter, methodcaller
 from types import BuiltinMethodType, EllipsisType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
 Values: TypeAlias = dict[int, int]
 """The digest of each part, by its *path*: a checksum of the way to the part, with the flags below."""
-LargeValues: TypeAlias = dict[int, tuple[Any, int, Values]]
-"""By path, the large collection that a line has passed last, with its length and its values."""
+LargeValues: TypeAlias = dict[int, tuple[list[Any], list[int], Values]]
+"""By path, the large collections that a line has passed last, with their lengths and their values."""
 
 ATTRIBUTE: Final = 1
 """The part belongs to an object that is not plain data, such as a client."""
@@ -58,7 +58,10 @@ UNKNOWN: Final = ATTRIBUTE
 """The path that is present if a part could not be read."""
 
 LARGE: Final = 1_000
-"""The length above which a collection is read only once, while one line passes it again and again."""
+"""The length above which a collection is read only once, while one line passes it again and again.
+
+So are the collections of a column that have ten times as many members together.
+"""
 MEMBERS_MAX: Final = 1_000_000
 COLUMNS_MAX: Final = 2_000
 PATHS_MAX: Final = 400
@@ -134,10 +137,10 @@ class _Reader:
     def read_call(self, label: str, function: int, arguments: Any) -> Values:
         root = _below(0, label)
         self._values[_below(root, "function")] = function
-        return self._read(root, purpose_of(arguments) or arguments)
+        return self._read(root, [purpose_of(arguments) or arguments])
 
-    def _read(self, root: int, value: Any) -> Values:
-        self._push(root, [value])
+    def _read(self, root: int, first: list[Any]) -> Values:
+        self._push(root, first)
         while pending := self._pending[0] or self._pending[1]:
             path, column = pending.popleft()
             try:
@@ -148,12 +151,12 @@ class _Reader:
                 self._values[UNKNOWN] = 0
         return self._values
 
-    def _read_apart(self, path: int, value: Any) -> Values:
+    def _read_apart(self, path: int, column: list[Any]) -> Values:
         """Return the values of one part, which then do not depend on what was read before."""
         state = self._values, self._pending, self._seen, self._large
         self._values, self._pending, self._seen, self._large = {}, (deque(), deque()), {}, _NO_CACHE
         try:
-            return self._read(path, value)
+            return self._read(path, column)
         finally:
             self._values, self._pending, self._seen, self._large = state
 
@@ -239,14 +242,14 @@ class _Reader:
             )
 
     def _read_collections(self, path: int, column: list[Any], kind: type) -> None:
-        is_mapping, first = issubclass(kind, MAPPINGS), column[0]
+        is_mapping, given = issubclass(kind, MAPPINGS), column
         if kind not in (dict, list, tuple):
             column = list(map(items_of if is_mapping else members_of, column))
         sizes = list(map(len, column))
-        if len(column) == 1 and sizes[0] > LARGE and self._large is not _NO_CACHE:
+        if self._large is not _NO_CACHE and (max(sizes) > LARGE or sum(sizes) > 10 * LARGE):
             cached = self._large.get(path)
-            if cached is None or cached[0] is not first or cached[1] != sizes[0]:
-                cached = self._large[path] = first, sizes[0], self._read_apart(path, first)
+            if cached is None or cached[1] != sizes or not all(map(is_, cached[0], given)):
+                cached = self._large[path] = given, sizes, self._read_apart(path, given)
             self._values.update(
                 cached[2] if len(self._values) < PATHS_MAX else {path: plain_digest(cached[2])}
             )
@@ -366,4 +369,4 @@ def _digest(data: Any) -> int:
         encoded = msgspec.msgpack.encode(data)
     except (OverflowError, UnicodeError):  # a huge integer, or a lone surrogate
         encoded = ascii(list(map(scalar_text, data))).encode()
-    return int.from_bytes(hashlib.blake2b(encoded, digest_size=6).digest())
+    return int.from_bytes(hashlib.sha256(encoded).digest()[:6])

@@ -76,9 +76,10 @@ def follow(
 
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return what an object stores in its dict and its slots, without running its code."""
-    attributes: dict[str, Any] = {}
-    with suppress(AttributeError, TypeError):
-        attributes.update(object.__getattribute__(value, "__dict__"))
+    try:
+        attributes: dict[str, Any] = dict(object.__getattribute__(value, "__dict__"))
+    except (AttributeError, TypeError):
+        attributes = {}
     kind: Any = type(value)
     for name, slot in _slots_of(kind):
         with suppress(AttributeError):
@@ -104,6 +105,8 @@ def record_fields(value: Any) -> dict[str, Any] | None:
     if (names := field_keys(kind)) is None:
         return None
     stored = attributes_of(value)
+    if stored.keys() == names.keys():
+        return stored
     fields = {name: stored[name] if name in stored else _default_of(kind, name) for name in names}
     return fields | (stored.get("__pydantic_extra__") or {})
 
