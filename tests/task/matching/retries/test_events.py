@@ -16,6 +16,7 @@ from tests.task.matching.retries.programs import (
     clock,
     crash_once,
     in_finally,
+    loop,
     mark,
     work,
 )
@@ -87,3 +88,10 @@ async def test_an_unchanged_call_is_reused_without_an_event(finish, did, shape):
     run = await finish(job, "job", "job")
     assert did == ["release", "job"]
     assert await changes(run) == []
+
+
+async def test_the_first_call_for_a_retried_item_is_no_change(finish):
+    async def job(task: Task):
+        await loop(task, lambda item: task.step("mark", mark, item))
+
+    assert await changes(await finish(job, "work b")) == []

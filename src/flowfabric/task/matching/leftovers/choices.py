@@ -89,6 +89,11 @@ class Chooser:
         self._doubtful_results.pop(call.kind, None)
         return self._among_other_values(call, lines) if repetition is Repetition.HARMFUL else None
 
+    def may_repeat(self, call: Leftover, lines: list[LineIndex]) -> bool:
+        """Return whether a call's name has a free leftover, except one that a later item has for itself."""
+        free = (one for own in lines for one in own.all.first_free(call.use[0]))
+        return any(self._is_offered(one) or not one.is_routine for one in free)
+
     def note_reuse(self, match: Match, lines: list[LineIndex], repetition: Repetition) -> None:
         """Take note of a reused leftover, also if an earlier run has chosen it."""
         one = match.leftover

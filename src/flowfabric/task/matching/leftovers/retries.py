@@ -147,7 +147,7 @@ class Retries:
             leftover = log.leftover(log.keys.get(call.use))
             match = match if leftover is None else Match(leftover, is_exact=False)
         if match is None:
-            key, has_changed = call.key, any(any(own.all.first_free(call.use[0])) for own in lines)
+            key, has_changed = call.key, self._chooser.may_repeat(call, lines)
         else:
             key = match.leftover.key
             has_changed = call.values[0] != match.leftover.values[0] or UNKNOWN in call.values[0]
