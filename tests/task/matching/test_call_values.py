@@ -152,12 +152,12 @@ def test_a_longer_table_takes_no_more_calls(read):
     assert cost(4_000) <= cost(2_000) + 20
 
 
-def test_a_line_reads_a_large_collection_again_only_if_its_length_changes():
+def test_a_line_reads_a_large_collection_again_only_if_a_member_is_replaced():
     rows, large = table(1), {}
     first = of_call(rows, large)
     rows[0]["cents"] = 5
     assert of_call(rows, large) == first
-    rows.append(rows[0])
+    rows[0] = rows[0].copy()
     assert of_call(rows, large) == of_call(rows) != first
 
 
@@ -177,9 +177,9 @@ def test_the_digest_of_format_4_is_as_it_was_stored():
 
 
 def test_many_short_collections_count_as_a_large_one():
-    pages, large = [list(range(200)) for _ in range(200)], {}
+    pages, large = [table(1, 200) for _ in range(200)], {}
     first = of_call(pages, large)
-    pages[0][0] = 5
+    pages[0][0]["cents"] = 5
     assert of_call(pages, large) == first
-    pages[0] = pages[0].copy()
+    pages[0][0] = pages[0][0].copy()
     assert of_call(pages, large) != first

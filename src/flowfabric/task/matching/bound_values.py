@@ -5,7 +5,8 @@ change, so it covers the arguments in full, a method's object, and the variables
 objects may be clients whose state differs in every run, so they count only with their class and the parts of
 the input that they hold. A dependency, or an object that the handler's module or closure holds, counts only
 with its name, because it exists outside the run and cannot come from the input. So does a record in one of
-its attributes, or in the module of the record's class.
+its attributes, or in the module of the record's class. A large table is read again only if a member is
+replaced.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import sys
 from typing import TYPE_CHECKING, Final
@@ -10,7 +11,7 @@ from flowfabric.task.matching.fingerprints import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import FrameType
+    from types import CodeType, FrameType
 
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.gate_log import GateLog
@@ -40,14 +41,19 @@ def reacting_path(branch: Branch, log: GateLog | None) -> str:
     return branch.path
 
 
-def site_of(branch: Branch) -> int:
-    """Return a digest of the lines that lead to a call.
+def site_of(branch: Branch) -> tuple[int, int]:
+    """Return a digest of the lines that lead to a call, and one of their functions' code.
 
     The standard library's lines do not count, because ``contextlib`` has another one for an exception.
     """
-    lines = [
-        (frame.f_code.co_qualname, frame.f_lineno)
-        for module, frame in calling_frames(branch)
-        if module.partition(".")[0] not in _NOT_HANDLER
+    frames = [
+        frame for module, frame in calling_frames(branch) if module.partition(".")[0] not in _NOT_HANDLER
     ]
-    return digest_of("site", lines)
+    lines = [(frame.f_code.co_qualname, frame.f_lineno) for frame in frames]
+    return digest_of("site", lines), digest_of("code", [_code_digest(frame.f_code) for frame in frames])
+
+
+@functools.lru_cache(1_024)
+def _code_digest(code: CodeType) -> int:
+    constants = [one for one in code.co_consts if type(one) in (str, int, float, bool)]
+    return digest_of("code", [code.co_code, code.co_names, constants])

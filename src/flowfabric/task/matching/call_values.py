@@ -14,7 +14,7 @@ import re
 import zlib
 from collections import deque
 from functools import cached_property, partial
-from itertools import chain
+from itertools import chain, takewhile
 from operator import is_, itemgetter, methodcaller
 from types import BuiltinMethodType, EllipsisType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 Values: TypeAlias = dict[int, int]
 """The digest of each part, by its *path*: a checksum of the way to the part, with the flags below."""
 LargeValues: TypeAlias = dict[int, tuple[list[Any], list[int], Values]]
-"""By path, the large collections that a line has passed last, with their lengths and their values."""
+"""By path, the members of the large collections that a line has passed last, their numbers and values."""
 
 ATTRIBUTE: Final = 1
 """The part belongs to an object that is not plain data, such as a client."""
@@ -54,11 +54,13 @@ CLOSURE: Final = 2
 """The part is reached through a closure variable."""
 WHOLE: Final = 4
 """The digest covers several values that are not compared one by one."""
+AFFIX: Final = 8
+"""The part is a run of letters at an end of a word with digits, as in ``reports/failed/<id>.json``."""
 UNKNOWN: Final = ATTRIBUTE
 """The path that is present if a part could not be read."""
 
 LARGE: Final = 1_000
-"""The length above which a collection is read only once, while one line passes it again and again.
+"""The length above which a collection is read only once, while one line passes the same members.
 
 So are the collections of a column that have ten times as many members together.
 """
@@ -70,6 +72,9 @@ _FIELDS_MAX: Final = 64
 _POSITIONS_MAX: Final = 16
 _WORDS_MAX: Final = 32
 _SEPARATORS: Final = re.compile(r"""[\s,;&"']+""")
+_WORD_CHARS_MAX: Final = 1_000
+_DIGIT: Final = re.compile(r"\d")
+_RUNS: Final = re.compile(r"[^\W_]+")
 _WRITES: Final = frozenset({"append", "appendleft", "extend", "add", "update", "discard", "remove", "clear"})
 _ENCODED: Final = (str, int, float, bool, bytes, type(None))
 
@@ -120,7 +125,7 @@ class _Reader:
     def __init__(
         self,
         sources: Callable[[], Sources],
-        large: LargeValues,
+        large: LargeValues | None,
         errors: Mapping[str, str],
         *,
         replaces_errors: bool = False,
@@ -130,6 +135,8 @@ class _Reader:
         self._errors, self._replaces_errors = errors, replaces_errors
         self._members_left, self._columns_left = MEMBERS_MAX, COLUMNS_MAX
         self._values: Values = {}
+        self._affixes: Values = {}
+        """These do not count towards ``PATHS_MAX``, because a random id may have some by chance."""
         self._pending: tuple[deque[tuple[int, list[Any]]], ...] = deque(), deque()
         self._seen: dict[tuple[int, ...], tuple[int, list[Any]]] = {}
         """The path of each column that was read, by the ids of its values, which the entry keeps alive."""
@@ -137,9 +144,9 @@ class _Reader:
     def read_call(self, label: str, function: int, arguments: Any) -> Values:
         root = _below(0, label)
         self._values[_below(root, "function")] = function
-        return self._read(root, [purpose_of(arguments) or arguments])
+        return self.read(root, [purpose_of(arguments) or arguments])
 
-    def _read(self, root: int, first: list[Any]) -> Values:
+    def read(self, root: int, first: list[Any]) -> Values:
         self._push(root, first)
         while pending := self._pending[0] or self._pending[1]:
             path, column = pending.popleft()
@@ -149,16 +156,7 @@ class _Reader:
                 self._read_column(path, column)
             except Exception:  # noqa: BLE001 - a limit is reached, or another thread has changed the value
                 self._values[UNKNOWN] = 0
-        return self._values
-
-    def _read_apart(self, path: int, column: list[Any]) -> Values:
-        """Return the values of one part, which then do not depend on what was read before."""
-        state = self._values, self._pending, self._seen, self._large
-        self._values, self._pending, self._seen, self._large = {}, (deque(), deque()), {}, _NO_CACHE
-        try:
-            return self._read(path, column)
-        finally:
-            self._values, self._pending, self._seen, self._large = state
+        return self._values | self._affixes
 
     def _read_column(self, path: int, column: list[Any]) -> None:
         kind = type(column[0])
@@ -204,6 +202,9 @@ class _Reader:
             self._put(_below(path, "words"), len(words))
             for index, word in enumerate(words):
                 self._put(_below(path, index, WHOLE * (index == _WORDS_MAX)), [word])
+        for index, word in enumerate(words[:_WORDS_MAX] if len(self._values) < PATHS_MAX else ()):
+            for position, affix in _affixes(word).items():
+                self._affixes[_below(path, (index, position), AFFIX)] = _digest([affix])
 
     def _read_composites(self, path: int, column: list[Any], kind: type) -> None:
         first = column[0]
@@ -246,10 +247,17 @@ class _Reader:
         if kind not in (dict, list, tuple):
             column = list(map(items_of if is_mapping else members_of, column))
         sizes = list(map(len, column))
-        if self._large is not _NO_CACHE and (max(sizes) > LARGE or sum(sizes) > 10 * LARGE):
-            cached = self._large.get(path)
-            if cached is None or cached[1] != sizes or not all(map(is_, cached[0], given)):
-                cached = self._large[path] = given, sizes, self._read_apart(path, given)
+        if self._large is not None and (max(sizes) > LARGE or sum(sizes) > 10 * LARGE):
+            self._spend(sum(sizes))
+            cached, members = self._large.get(path), [*chain.from_iterable(column)]
+            members += chain.from_iterable(map(dict.values, column)) if is_mapping else ()
+            if cached is None or cached[1] != sizes or not all(map(is_, cached[0], members)):
+                # It has limits of its own, so that the other values are the same with and without the cache.
+                cached = self._large[path] = (
+                    members,
+                    sizes,
+                    _Reader(self._sources, None, {}).read(path, given),
+                )
             self._values.update(
                 cached[2] if len(self._values) < PATHS_MAX else {path: plain_digest(cached[2])}
             )
@@ -344,7 +352,16 @@ class _Reader:
         self._values[path] = _digest(data)
 
 
-_NO_CACHE: Final[LargeValues] = {}
+def _affixes(word: str) -> dict[int, str]:
+    """Return the runs of letters before a word's first digit and after its last, by their positions."""
+    if len(word) > _WORD_CHARS_MAX or not _DIGIT.search(word):
+        return {}
+    runs = _RUNS.findall(word)
+    first, last = (
+        takewhile(str.isalpha, runs[:_POSITIONS_MAX]),
+        takewhile(str.isalpha, runs[:-_POSITIONS_MAX:-1]),
+    )
+    return dict(enumerate(first)) | {~index: run for index, run in enumerate(last)}
 
 
 def _is_record(value: Any, path: int) -> bool:
@@ -361,7 +378,7 @@ def _only_writes(value: Any, selectors: list[str]) -> bool:
 
 
 def _below(path: int, label: object, flags: int = 0) -> int:
-    return zlib.crc32(f"/{label!a}".encode(), path >> 3) << 3 | path & (ATTRIBUTE | CLOSURE) | flags
+    return zlib.crc32(f"/{label!a}".encode(), path >> 4) << 4 | path & (ATTRIBUTE | CLOSURE) | flags
 
 
 def _digest(data: Any) -> int:

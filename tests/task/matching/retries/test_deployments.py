@@ -1,7 +1,9 @@
 """Leftovers are matched across releases, whose lines of code cannot be compared."""
 
+import sys
+
 from flowfabric import FlowFabric, Task
-from tests.task.matching.retries.programs import Errors, act, cases, changes, in_finally
+from tests.task.matching.retries.programs import Errors, act, cases, changes, in_finally, loop, work
 
 
 async def deploy(sim, handler):
@@ -63,3 +65,37 @@ async def test_a_release_that_rewords_the_failure_still_reports_the_success(sim,
     await run.replay(keep_journal=True)
     await run.result()
     assert did == ["failed", "job", "done"]
+
+
+async def test_a_release_that_rewords_both_outcomes_of_one_line_still_reports_the_success(sim, finish, did):
+    async def before(task: Task):
+        await in_finally(task, lambda: task.step("status", act, "failed" if sys.exception() else "done"))
+
+    async def job(task: Task):
+        await in_finally(task, lambda: task.step("status", act, "FAILED" if sys.exception() else "DONE"))
+
+    run = await finish(before, "job", name="job", retries=0, state="failed")
+    await deploy(sim, job)
+    await run.replay(keep_journal=True)
+    await run.result()
+    assert did == ["failed", "job", "DONE"]
+
+
+async def test_a_release_during_the_retry_repeats_no_further_item(sim, start, did):
+    def release(timeout_s):
+        async def job(task: Task):
+            await loop(
+                task,
+                lambda item: task.sleep(10 + ord(item)),
+                "abc",
+                lambda item, limit=timeout_s: work(item, limit),
+            )
+
+        return job
+
+    run = await start(release(30), "work b")
+    while "work b" not in did:
+        await sim.advance(5)
+    await deploy(sim, release(60))
+    await run.result()
+    assert did == ["work a", "work c", "work b"]

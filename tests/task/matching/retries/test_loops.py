@@ -227,3 +227,17 @@ async def test_a_retry_continues_the_handlers_own_retry_loop(finish, did):
 
     await finish(job, *["job"] * 4)
     assert did == ["job", "after"]
+
+
+async def test_a_large_buffer_that_is_filled_for_each_item_names_that_item(finish, did):
+    async def job(task: Task):
+        buffer = []
+        with Errors() as errors:
+            for item in "abcd":
+                buffer[:] = [item] * 2_000
+                with errors.collect():
+                    await task.step("work", work, item)
+                    await task.step("insert", lambda rows: mark(rows[0]), buffer)
+
+    await finish(job, "work b")
+    assert sorted(did) == once_each("work", "mark", items="abcd")

@@ -217,3 +217,18 @@ async def test_a_step_with_a_time_runs_once_after_the_handlers_own_exception(fin
 
     await finish(job)
     assert did == ["create"]
+
+
+@pytest.mark.parametrize("pattern", ["reports/{status}/{id}.json", "{id}-{status}.json"])
+@pytest.mark.parametrize(("after", "uploads"), [("done", 2), ("open", 1)])
+async def test_an_id_in_a_file_name_hides_no_other_part(finish, did, pattern, after, uploads):
+    async def job(task: Task):
+        status = "open"
+        try:
+            await task.step("job", act, "job")
+            status = after
+        finally:
+            await task.step("upload", act, "upload", pattern.format(status=status, id=uuid.uuid4()))
+
+    await finish(job, "job")
+    assert did.count("upload") == uploads

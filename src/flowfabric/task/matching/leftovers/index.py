@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from typing import TYPE_CHECKING, TypeAlias
 
 from flowfabric.core.roles import JournalKey, enclosing_paths, split
-from flowfabric.task.matching.call_values import ATTRIBUTE, Values, differences, plain_digest
+from flowfabric.task.matching.call_values import AFFIX, ATTRIBUTE, Values, differences, plain_digest
 from flowfabric.task.matching.leftovers.log import Leftover, LeftoverLog, Line, unnumbered
 
 if TYPE_CHECKING:
@@ -62,9 +62,10 @@ class LineIndex:
     def __init__(self, log: LeftoverLog, line: Line, leftovers: list[Leftover]) -> None:
         self.line, self.all, self.varying_count = line, Alike(log), len(line.varying)
         self._plain: set[int] = set()
+        ignored = ATTRIBUTE if line.is_measured else ATTRIBUTE | AFFIX
         for one in leftovers:
             self.all.add(one)
-            self._plain.update(path for values in one.values for path in values if not path & ATTRIBUTE)
+            self._plain.update(path for values in one.values for path in values if not path & ignored)
         equal: dict[_Selection, list[tuple[Leftover, Values]]] = defaultdict(list)
         for one in leftovers:
             for values in one.values:

@@ -41,6 +41,7 @@ class Leftover(msgspec.Struct, frozen=True, array_like=True, tag="leftover"):
         function: a digest of a step's function, or 0 for any other call.
         values: the call's values; see ``values_of_call``.
         site: a digest of the lines that have led to the call.
+        code: a digest of the functions that have those lines.
         path: the path of the branch that went on after the failure. The call may be in a branch below it.
         error: the class name of the exception that the caller was handling.
         cause: a digest of the failures so far, or 0.
@@ -57,6 +58,7 @@ class Leftover(msgspec.Struct, frozen=True, array_like=True, tag="leftover"):
     function: int
     values: tuple[Values, ...]
     site: int
+    code: int
     path: str
     error: str
     cause: int
@@ -106,7 +108,7 @@ class Measurement(msgspec.Struct, frozen=True, array_like=True, tag="measurement
     Attributes:
         digests: the ``plain_digest`` of its values.
         varying: the paths of the values that have changed.
-        is_opaque: whether one of them stands for several values.
+        is_opaque: whether one of them stands for several values, or may come from an edit of the code.
     """
 
     key: JournalKey

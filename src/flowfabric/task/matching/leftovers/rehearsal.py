@@ -78,4 +78,7 @@ class Rehearsal:
         varying = [path for pair in zip(one.values, call.values, strict=False) for path in differences(*pair)]
         kept = one.values[0].keys() & call.values[0].keys()
         is_opaque = any(path & (WHOLE | ATTRIBUTE) == WHOLE and path in kept for path in varying)
+        is_opaque |= (
+            call.code != one.code and digests[0] != plain_digest(one.values[0]) and not one.is_routine
+        )
         self.measurements[one.key] = Measurement(one.key, call.site, digests, varying, is_opaque)

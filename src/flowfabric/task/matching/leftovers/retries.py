@@ -166,14 +166,13 @@ class Retries:
     def _compare_with_failure(self, key: JournalKey, call: Leftover) -> None:
         """Measure a failed call against its repetition, for the further items of its loop.
 
-        This stands in for a rehearsal, and shows the values that come from ``task.attempt``.
+        Unlike the rehearsal, this happens in every re-run and try, and it sees a change of ``task.attempt``.
         """
         failed, lines = self._log.failed[key]
         self._failed_kinds.add(call.kind)
         self._chooser.failed_digests.update(call.values[0].values())
-        for line in lines:
-            if failed.values and (self._journal.has_read_run_state or not line.is_measured):
-                line.varying |= differences(failed.values, call.values[0])
+        for line in lines if failed.values else ():
+            line.varying |= differences(failed.values, call.values[0])
 
     def _store_before_next_call(self, order: GateLog) -> None:
         if self._store not in order.cleanups:
@@ -186,7 +185,7 @@ class Retries:
         branch, arguments, failures = request.branch, request.arguments, order.failures if order else []
         if request.fingerprint is fingerprint_of_branches:
             arguments = Opaque(fingerprint_of_branches(use[0], arguments))
-        function, site = _function_of(arguments), site_of(branch)
+        function, (site, code) = _function_of(arguments), site_of(branch)
         texts = {one.text: f"\0{_label(one)}" for one in failures[-ERROR_TEXTS_MAX:] if one.text}
         return Leftover(
             key=request.key,
@@ -194,6 +193,7 @@ class Retries:
             function=function,
             values=values_of_call(function, arguments, self._sources, self._large[site], texts),
             site=site,
+            code=code,
             path=reacting_path(branch, order),
             error="" if request.error is None else type(request.error).__name__,
             cause=digest_of("cause", failures and [len(failures), _label(failures[-1])]),
@@ -203,7 +203,7 @@ class Retries:
 
     def note_failure(self, failure: Failure, arguments: Any) -> None:
         """Describe a failed call."""
-        failure.function, failure.site = _function_of(arguments), site_of(failure.branch)
+        failure.function, failure.site = _function_of(arguments), site_of(failure.branch)[0]
         if arguments is not None:
             large = self._large[failure.site]
             [failure.values] = values_of_call(failure.function, arguments, self._sources, large, {})
