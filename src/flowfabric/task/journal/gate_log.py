@@ -17,7 +17,6 @@ from flowfabric.task.stored_errors.exceptions import StepFailure
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.calls import Timer
     from flowfabric.reruns.gate import Gate
 
@@ -45,6 +44,7 @@ class GateLog:
         given_up: the ids of the waitpoints and groups of waits to close when the event order is next written.
         cleanups: the cleanup functions of cancelled calls, which run before the event order is next written.
         failures: the failures that the gate has delivered, in order.
+        timed_out: the calls that were cancelled after an asyncio timeout had fired, from format 5 on.
         is_frozen: whether the stored order is read-only.
         returned: the number of journalled calls that have returned a result in this run.
     """
@@ -71,6 +71,7 @@ class GateLog:
         self._series = f"{series}/{path}"
         self._may_diverge = may_diverge
         self.failures: list[Failure] = []
+        self.timed_out: list[Failure] = []
         self.failed_keys: dict[int, list[JournalKey]] = {}
         """The keys of the failed calls, by the ``id()`` of their exception."""
         self._unstored: list[Failure] = []
@@ -267,9 +268,10 @@ class GateLog:
     def _timer_key(self, key: str) -> JournalKey:
         return f"{ORDER_PREFIX}timer {_digest(f'{self._series}/{key}')}", 0
 
-    def has_failed_before(self, branch: Branch) -> bool:
-        """Return whether a branch behind this log's gate was started after a call had failed."""
-        return branch.gate is self.gate and bool(self.failures) and self.failures[0].tick < branch.begun_at
+    @property
+    def failed_at(self) -> int | None:
+        """The value of ``next_tick`` at the first call that has failed or timed out."""
+        return min((one.tick for one in self.failures[:1] + self.timed_out[:1]), default=None)
 
     def retried_failures(self, reasons: Sequence[BaseException]) -> list[Failure]:
         """Return the failures whose calls a retry makes again, if these exceptions have ended the attempt."""

@@ -402,7 +402,10 @@ class Journal(Entries):
                 if self.checks.follows_failure:
                     # This comes first, because the retry markers let a re-run get further.
                     failed_at = min((failure.tick for failure in retried), default=None)
-                    await self.checks.end_attempt(Ending(log.gate, path, reasons, retried, failed_at))
+                    ids = set(map(id, reasons))
+                    timed_out = [one for one in log.timed_out if id(one.error) in ids]
+                    repeated = sorted(retried + timed_out, key=lambda one: one.tick) if timed_out else retried
+                    await self.checks.end_attempt(Ending(log.gate, path, reasons, repeated, failed_at))
                 await log.end_attempt(reasons)
                 if (
                     lease.has_compensations
@@ -526,6 +529,7 @@ class JournalCall(Call):
         raised, self.error = self.error, None
         if raised is not None and self._journal_key is not None:
             journal.note_origin(raised, self._journal_key[0], self.failure)
+            self._note_timeout(raised, self._journal_key)
         if raised is not error:
             assert raised is not None
             self._note_unwinding(raised)
@@ -549,6 +553,22 @@ class JournalCall(Call):
         if self.failure is not None:
             self._journal.checks.note_failure(self.failure, self.arguments)
         return True
+
+    def _note_timeout(self, error: BaseException, journal_key: JournalKey) -> None:
+        """Describe a call that an asyncio timeout may have cancelled. A retry may make it again."""
+        log, journal = self.log, self._journal
+        is_cancelled = isinstance(error, asyncio.CancelledError) and self.failure is None
+        if (
+            is_cancelled
+            and log is not None
+            and log.gate.timers.fired
+            and journal.claim.journal_format >= FORMAT_5
+        ):
+            marker = attachment_key(journal_key, Role.RETRY, journal.count(journal_key, Role.RETRY))
+            log.timed_out.append(
+                Failure(journal_key=journal_key, error=error, branch=self.branch, marker=marker)
+            )
+            journal.checks.note_failure(log.timed_out[-1], self.arguments)
 
     def _note_unwinding(self, error: BaseException) -> None:
         if isinstance(error, Interrupt) or self._journal.leased.lease.is_continued_later:

@@ -34,8 +34,10 @@ def calling_frames(branch: Branch) -> Iterator[tuple[str, FrameType]]:
 
 def reacting_path(branch: Branch, log: GateLog | None) -> str:
     """Return the path of the innermost branch around a call that was started before any failure."""
+    gate, failed_at = (None, None) if log is None else (log.gate, log.failed_at)
     while branch.begun_by is not None and (
-        branch.exception is not None or (log is not None and log.has_failed_before(branch))
+        branch.exception is not None
+        or (branch.gate is gate and failed_at is not None and failed_at < branch.begun_at)
     ):
         branch = branch.begun_by
     return branch.path

@@ -91,7 +91,7 @@ class Retries:
             count += 1
         order = None if branch.gate is None else journal.logs.get(branch.gate)
         follows_failure = (
-            request.error is not None or bool(order and order.failures) or name in self._made_names
+            request.error is not None or bool(order and order.failed_at) or name in self._made_names
         )
         call = self._describe(request, use, order) if follows_failure else None
         if (
