@@ -9,13 +9,14 @@ from shop import payments
 from shop.models import Invoice, Order
 
 
-@ff.handler(retries=5)
+@ff.handler
 def fulfil(task: SyncTask, order_id: int) -> int:
-    payment_id = task.step("charge", lambda: payments.charge(order_id, key=task.step_key))
-    invoice_id = task.step("book", once(task, book_payment), order_id, payment_id)
-    task.step("receipt", mail_customer, order_id, f"Your invoice {invoice_id}")
+    patient = task.with_options(retries=5)
+    payment_id = patient.step("charge", lambda: payments.charge(order_id, key=task.step_key))
+    invoice_id = patient.step("book", once(task, book_payment), order_id, payment_id)
+    patient.step("receipt", mail_customer, order_id, f"Your invoice {invoice_id}")
     task.sleep(timedelta(days=3))
-    task.step("review", mail_customer, order_id, "How was your order?")
+    patient.step("review", mail_customer, order_id, "How was your order?")
     return invoice_id
 
 
