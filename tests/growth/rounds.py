@@ -72,7 +72,9 @@ async def wait_for_approval(ff, task, number):
 
 @round_
 async def wait_for_approval_that_a_deployment_rewords(ff, task, number):
-    await task.wait_for_approval(question=f"Send {number} from app {id(ff)}?")
+    # Digits could contain the caught error's text by chance, and such a call's values are read twice.
+    app = "".join(chr(ord("a") + int(digit)) for digit in str(id(ff)))
+    await task.wait_for_approval(question=f"Send {number} from app {app}?")
 
 
 @round_
