@@ -477,6 +477,8 @@ class JournalCall(Call):
         journal, branch, outer = self._journal, self.branch, current_call.get()
         gate = branch.gate
         assert gate is not None
+        if journal.leased.lease.is_rehearsal:
+            journal.leased.lease.require_write()  # After its end, a cleanup is at another call's position.
         self._outer = outer.gated if isinstance(outer, JournalCall) and outer.log else None
         self._token = current_call.set(self)
         if self.is_journalled:

@@ -246,3 +246,32 @@ async def test_a_provider_that_fails_in_the_rehearsal_leaves_it_to_the_next_atte
     await finish(job, "work b", "connect")
     assert did == ["work a", "save a", "work b", "work c", "save abc"]
     assert rehearsed == [0, 0]
+
+
+async def test_a_cleanup_that_the_end_of_a_rehearsal_causes_gets_no_other_calls_result(finish):
+    results = []
+
+    async def job(task: Task):
+        async def beside(has_failed):
+            try:
+                await has_failed.wait()
+                await task.now()
+                await task.step("echo", str, "sent")
+            finally:
+                results.append(await task.step("echo", str, "closed"))
+
+        async def fail(has_failed):
+            try:
+                await task.step("job", act, "job")
+            finally:
+                has_failed.set()
+                await task.step("release", act, "release")
+
+        has_failed = asyncio.Event()
+        for error in filter(
+            None, await asyncio.gather(fail(has_failed), beside(has_failed), return_exceptions=True)
+        ):
+            raise error
+
+    await finish(job, "job")
+    assert set(results) == {"closed"}
