@@ -212,7 +212,7 @@ def _is_a(value: object, *kinds: type) -> bool:
 
 
 def _held_by(value: Any, code: CodeType, tasks: Iterable[object]) -> Iterable[object]:
-    """Return what an object holds or a function uses. A set has no newest end, so ``tasks`` are looked up."""
+    """Return an object's members or a function's variables. In a set, ``tasks`` are looked up too."""
     package = str((value if type(value) is FunctionType else type(value)).__module__).partition(".")[0]
     if (package in _SCHEDULERS and not _is_a(value, asyncio.Queue)) or _is_a(value, FrameType, CoroutineType):
         return getattr(value, "_children", ()) if package == "asyncio" else ()  # The members of a `gather`.

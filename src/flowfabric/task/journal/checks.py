@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Repetition(Enum):
-    """What it means if a retry makes a call once more."""
+    """The consequence of making a call once more in a retry."""
 
     HARMFUL = auto()
     ASKS_AGAIN = auto()

@@ -120,7 +120,7 @@ def differences(one: Values, other: Values) -> set[int]:
 
 
 class _Reader:
-    """Reads columns breadth first, and attributes last, so that the limits cut off what matters least."""
+    """A breadth-first reader of columns. Attributes come last, so the limits cut them off first."""
 
     def __init__(
         self,
@@ -267,7 +267,9 @@ class _Reader:
         if is_mapping:
             self._read_mappings(path, column)
         elif issubclass(kind, SETS):
-            self._push(_below(path, "*", WHOLE), [one for own in column for one in self._sorted(own)])
+            self._push(
+                _below(path, "*", WHOLE), [one for own in column for one in sorted(own, key=self._rank)]
+            )
         elif min(sizes) == max(sizes) <= _POSITIONS_MAX and (
             issubclass(kind, tuple) or all(map(is_scalar, map(type, column[0])))
         ):
@@ -323,9 +325,6 @@ class _Reader:
 
     def _is_shared(self, value: Any) -> bool:
         return type(value) not in (tuple, frozenset) and id(value) in self._shared_names
-
-    def _sorted(self, members: Any) -> list[Any]:
-        return sorted(members, key=self._rank)
 
     def _rank(self, value: Any) -> str:
         """Return a key that sorts a set's members, or a dict's keys, in the same way in every process."""

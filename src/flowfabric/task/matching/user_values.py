@@ -75,7 +75,7 @@ def follow(
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
-    """Return what an object stores in its dict and its slots, without running its code."""
+    """Return the attributes in an object's dict and slots, without running its code."""
     try:
         attributes: dict[str, Any] = dict(object.__getattribute__(value, "__dict__"))
     except (AttributeError, TypeError):

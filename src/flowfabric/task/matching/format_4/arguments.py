@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def hidden_objects(function: functools.partial[Any]) -> list[Any]:
-    """Return what a step is given beyond its fingerprint, such as a client or the object of a method."""
+    """Return the objects that a step's fingerprint does not cover, such as a client or a method's owner."""
     hidden = []
     for one in (function.func, *values_of(function)):
         if callable(one):

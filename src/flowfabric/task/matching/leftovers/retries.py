@@ -258,7 +258,7 @@ def _function_of(arguments: Any) -> int:
 
 
 def _repetition_of(request: KeyRequest) -> Repetition:
-    """Return what repeating a call means. One that continues a recorded result looks like no other."""
+    """Return a call's ``Repetition``. A step that continues a recorded result is unique, and so harmless."""
     purpose = purpose_of(request.arguments)
     return Repetition.HARMLESS if purpose is not None and purpose.follows is not None else request.repetition
 
