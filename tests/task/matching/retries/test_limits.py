@@ -10,6 +10,7 @@ from tests.task.matching.retries.programs import (
     BACKOFF_S,
     Errors,
     act,
+    before_raising,
     changes,
     clock,
     in_finally,
@@ -19,6 +20,7 @@ from tests.task.matching.retries.programs import (
     work,
     world,
 )
+from tests.worker.reruns import why
 
 
 async def test_a_payout_of_a_total_that_has_grown_is_made_twice(finish, did):
@@ -157,3 +159,16 @@ async def test_a_call_with_a_result_that_the_retry_needs_at_an_earlier_item_hold
     assert "held back" in explanation.sentence.lower()
     assert "'notify' already: its calls look alike" in explanation.sentence
     assert did == ["work b", "notify", "work a"]
+
+
+@pytest.mark.parametrize("cause", ["list compared as a whole", "call not reached"])
+async def test_a_difference_that_the_rehearsal_cannot_measure_holds_the_run_back(sim, finish, did, cause):
+    async def job(task: Task):
+        if cause == "call not reached" and world.failures:
+            await task.note(phase="added by a deployment")
+        times = clock() if cause == "call not reached" else [clock() for _ in range(20)]
+        await before_raising(task, lambda: task.step("audit", act, "audit", times))
+
+    run = await finish(job, "job", state="waiting")
+    assert did == ["audit", "job"]
+    assert "may have changed by themselves" in await why(sim, run)
