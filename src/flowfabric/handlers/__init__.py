@@ -38,6 +38,7 @@ from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.handlers.failures import Failure
 from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
+from flowfabric.handlers.origins import origin_of
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.handlers.signatures import TaskParameter, type_of
@@ -125,6 +126,7 @@ class Handler(Generic[P, R]):
         store_logs: bool | None = None,
     ) -> None:
         self.function = function
+        self.origin = origin_of(function)
         self.kind = kind
         self.lane = lane
         self.priority = priority

@@ -6,11 +6,7 @@ The registry is informational. If updating it fails, the worker logs that, keeps
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
-import sys
-from functools import lru_cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -129,20 +125,3 @@ class Registration:
         except Exception as error:  # noqa: BLE001 - a registry failure must not stop the worker
             log.warning("could not update this worker in the registry: %r", error)
             return None
-
-
-@lru_cache(16)
-def release_of(kinds: frozenset[str]) -> str:
-    """Return a digest that identifies the running code release.
-
-    The digest covers the handler kinds, and the path, size and modification time of each loaded module's
-    file.
-    """
-    digest = hashlib.sha256(repr(sorted(kinds)).encode())
-    for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
-        try:
-            stat = Path(path).stat()
-        except OSError:  # The module is inside an archive, or its file has been deleted.
-            continue
-        digest.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
-    return digest.hexdigest()[:16]

@@ -43,7 +43,8 @@ from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.limits import Limits
-from flowfabric.worker.registration import Registration, release_of
+from flowfabric.worker.registration import Registration
+from flowfabric.worker.release import release_of
 from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
@@ -99,7 +100,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     processes: Annotated[int, Meta(ge=1)] | None = None
     """The size of the process pool for work with ``process=True``. Defaults to one process per core."""
     release: str = ""
-    """An identifier of this deployment's code. If empty, a digest of the program's files is used."""
+    """An identifier of this deployment's code. If empty, a digest of the code's text is used."""
     journal_cache_mb: Annotated[int, Meta(ge=0)] = constants.DEFAULT_JOURNAL_CACHE_MB
     """The memory, in MiB, for the journals of long runs. 0 turns off this cache and resident handlers."""
     journal_cache_min_entries: Annotated[int, Meta(ge=0)] = constants.DEFAULT_JOURNAL_CACHE_MIN_ENTRIES
@@ -186,7 +187,7 @@ class Worker:
         self._kinds = frozenset(handlers) or NO_KINDS
         self._watches_timeouts = True
         self._claim_args = self._make_claim_args()
-        self._release = self.options.release or release_of(self._kinds)
+        self._release = self.options.release or release_of(handlers)
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
