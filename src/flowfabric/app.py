@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 import math
+import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from datetime import datetime, timedelta
@@ -46,7 +47,7 @@ from flowfabric.contracts.tallies import ListKindsArgs
 from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.handlers.carried import CarriedVariables, Carry
 from flowfabric.handlers.dependencies import app_dependencies
-from flowfabric.settings import DEFAULT_URL, empty_setting_error, variable
+from flowfabric.settings import DEFAULT_URL, STRICT, empty_setting_error, read_values, variable
 from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, refusal, require, require_one_input
 
@@ -103,6 +104,8 @@ class FlowFabric(HandlerRegistry):
             ``["httpx"]``. Those of other libraries are stored from ``WARNING``.
         redact_logs: a function from text to text that every stored log message and its traceback pass
             through, or a ``logging.Formatter`` whose output is stored as the message.
+        strict: whether a run is held back before its next effect if its journal shows that the handler has
+            broken the contract. Otherwise that is only reported. Defaults to ``FF_STRICT``, or else to False.
 
     Attributes:
         dependency_overrides: replacements for ``Depends`` providers, as in
@@ -128,7 +131,10 @@ class FlowFabric(HandlerRegistry):
         store_logs: bool | None = None,
         library_logs: Sequence[str] = (),
         redact_logs: Callable[[str], str] | logging.Formatter | None = None,
+        strict: bool | None = None,
     ) -> None:
+        require(strict, bool | None, "strict", "True, False or None")
+        self._strict: bool = read_values([STRICT], {}, os.environ, {})["strict"] if strict is None else strict
         require(store_logs, bool | None, "store_logs", "True, False or None")
         if isinstance(library_logs, str) or not all(isinstance(name, str) for name in library_logs):
             raise refusal("library_logs", library_logs, 'a list of names, such as ["httpx"]')
@@ -835,6 +841,7 @@ class FlowFabric(HandlerRegistry):
             dependencies=self._dependencies,
             carried=self._carried,
             store_logs=self._store_logs,
+            strict=self._strict,
             log_policy=LogPolicy(self.handlers.values(), self._library_logs, self._redact_logs),
             sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
             open_engine=self._open_second_engine

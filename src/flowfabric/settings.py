@@ -410,7 +410,16 @@ SERVER: Final = (
 )
 """The settings that apply only to servers."""
 
+STRICT: Final = Setting(
+    name="strict",
+    variable="FF_STRICT",
+    read=switch,
+    default=False,
+    summary="hold a run back if its handler breaks the contract, unless the app or the handler sets `strict`",
+)
+
 WORKER: Final = (
+    STRICT,
     Setting(
         name="lanes",
         variable="FF_WORKER_LANES",

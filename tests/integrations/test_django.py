@@ -15,11 +15,12 @@ from django.db import connection, transaction
 from django.utils import timezone
 from django.utils.safestring import mark_safe
 
-from flowfabric import sync
+from flowfabric import SyncTask, sync
 from flowfabric.codec import Offload, Unencodable
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import CodecUnavailable, InvalidInput
 from flowfabric.integrations.django import FlowFabricBackend, backend
+from flowfabric.testing import simulate
 from tests.integrations.django_project import configure, ff, tenant
 
 pytestmark = pytest.mark.server
@@ -214,6 +215,21 @@ def test_an_id_that_belongs_to_no_task_has_no_result():
 def test_wrong_options_are_refused(options):
     with pytest.raises(ImproperlyConfigured, match=r"TASKS\['other'\]"):
         FlowFabricBackend("other", {"OPTIONS": options})
+
+
+@pytest.mark.parametrize(("strict", "state"), [(True, "waiting"), (False, "completed")])
+def test_the_option_strict_applies_to_the_apps_handlers(strict, state):
+    app = FlowFabricBackend("other", {"OPTIONS": {"strict": strict}}).ff
+
+    @app.handler
+    def stamp(task: SyncTask) -> None:
+        task.step("stamp", str, sim.now)
+        task.sleep(60)
+
+    with simulate(app) as sim:
+        run = app.submit(stamp)
+        sim.advance(61)
+        assert run.state() == state
 
 
 def test_the_worker_refuses_an_unknown_backend():

@@ -108,6 +108,8 @@ class HandlerOptions(TypedDict, total=False):
     """
     store_logs: bool | None
     """Whether the handler's log records are stored with its runs. Defaults to the app's setting."""
+    strict: bool | None
+    """Whether a run is held back if this handler breaks the contract. Defaults to the app's setting."""
 
 
 _DEFAULTS: Final[Mapping[str, Any]] = {
@@ -192,7 +194,8 @@ class HandlerRegistry(Registering, Carrier):
         )
         require(lane, LaneId, "lane", f"a name of 1 to {LANE_BYTES_MAX} printable ASCII characters")
         require(process, bool, "process", "True or False")
-        resident, store_logs = values.pop("resident"), values.pop("store_logs")
+        resident, store_logs, strict = map(values.pop, ("resident", "store_logs", "strict"))
+        require(strict, bool | None, "strict", "True, False or None")
         require(resident, bool | None, "resident", "True, False or None")
         require(store_logs, bool | None, "store_logs", "True, False or None")
         require(priority, int, "priority", "a whole number")
@@ -232,6 +235,7 @@ class HandlerRegistry(Registering, Carrier):
                 process=process,
                 resident=resident,
                 store_logs=store_logs,
+                strict=strict,
                 retry_on=retry_on,
                 lock=lock,
                 overlap=overlap,

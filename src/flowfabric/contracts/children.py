@@ -109,6 +109,8 @@ class SubmitChildrenArgs(Command[SubmitChildrenResult]):
     """
     fingerprint: Amount = 0
     """A digest of the children's inputs, stored in the group's journal entry."""
+    basis: Amount = 0
+    """See ``JournalEntry.basis``."""
     role: OptionalName = ""
     """That entry's meaning; see ``JournalEntry.role``."""
     full_name: Text = ""

@@ -39,6 +39,7 @@ FORMAT_4: Final = 4
 """The journal format that introduced the escaping of users' names that look like the engine's."""
 FORMAT_5: Final = 5
 """The journal format in which a retry matches a failed attempt's records by their values."""
+DRIFTED_CALLS_MAX: Final = 100
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
@@ -96,6 +97,13 @@ class ChangedCall(Value):
     """
 
 
+class DriftedCall(Value):
+    """The journal key of a recorded call to which unchanged code has given other arguments."""
+
+    name: Name
+    ordinal: Ordinal
+
+
 class ProcessUsage(Value):
     """The CPU time and memory used by one try in a subprocess. A killed process reports only its pid."""
 
@@ -138,6 +146,8 @@ class JournalEntry(Value):
     """The name with its whole path, if ``name`` is the digest of a name that is too long."""
     input_revision: Amount = 0
     """The revision of the input under which the entry was recorded."""
+    basis: Amount = 0
+    """A digest of the code and the data from which the call's arguments came, or 0 if they may vary."""
 
 
 class CachedEntry(Value):
@@ -226,6 +236,10 @@ class RecordStepArgs(Command[RecordStepResult]):
     """Whether the handler has read its lock's state, so that the entry may depend on it."""
     changed_call: ChangedCall | None = None
     """The call to report in a ``call_changed`` event, unless this entry is already recorded."""
+    basis: Amount = 0
+    """See ``JournalEntry.basis``."""
+    drifted_calls: Annotated[tuple[DriftedCall, ...], Meta(max_length=DRIFTED_CALLS_MAX)] = ()
+    """The calls to report in ``drift`` events, unless this entry is already recorded."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

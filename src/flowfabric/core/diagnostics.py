@@ -67,7 +67,7 @@ def _masked(value: Any, names: frozenset[str]) -> Any:
         if after != before:
             # The mask may be longer than a secret, and a stored field has a limit.
             changes[field] = after[: _limit(type(value), field)] if type(after) is str else after
-    if isinstance(value, JournalEntry) and (role := role_of(value)) in (Role.FAILURE, Role.ORDER):
+    if isinstance(value, JournalEntry) and (role := role_of(value)) in (Role.FAILURE, Role.ORDER, Role.DRIFT):
         changes["value"] = _masked_entry(value.value, role)
     return replace(value, **changes) if changes else value
 
@@ -81,14 +81,14 @@ def _masked_texts(value: Any) -> Any:
 
 
 def _masked_entry(value: bytes | None, role: Role) -> bytes | None:
-    """Mask a stored exception, or the step names in an order. What a codec has transformed is unchanged."""
+    """Mask a stored exception, or a list of step names. What a codec has transformed is unchanged."""
     try:
         stored = msgspec.msgpack.decode(value or b"")
-        content = msgspec.json.decode(stored[0]) if role is Role.FAILURE else stored
+        content = msgspec.json.decode(stored[0]) if role is not Role.ORDER else stored
         if (masked := _masked_texts(content)) == content:
             return value
         return msgspec.msgpack.encode(
-            (msgspec.json.encode(masked), stored[1]) if role is Role.FAILURE else masked
+            (msgspec.json.encode(masked), stored[1]) if role is not Role.ORDER else masked
         )
     except (msgspec.DecodeError, UnicodeError, LookupError, TypeError, RecursionError):
         # A worker written in another language may record any bytes.

@@ -143,6 +143,8 @@ class Role(StrEnum):
     """The calls that failed attempts have made after their failures, and those that retries have reused."""
     FATAL_ERROR = "fatal_error"
     """An exception that has ended an attempt, for the re-run of a rollback."""
+    DRIFT = "drift"
+    """The keys of calls whose drift has been reported."""
 
 
 SUFFIXES: Final = {
@@ -179,6 +181,7 @@ RUN_FACTS: Final = frozenset(
         Role.DECODED,
         Role.LEFTOVERS,
         Role.FATAL_ERROR,
+        Role.DRIFT,
     }
 )
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
@@ -217,6 +220,7 @@ STATE_COPY_SUFFIX: Final = "[0] copy"
 LEFTOVERS_NAME: Final = f"flowfabric leftovers{STATE_COPY_SUFFIX}"
 """A user's name with this suffix is escaped, so none can equal it."""
 FATAL_ERROR_NAME: Final = f"flowfabric fatal error{STATE_COPY_SUFFIX}"
+DRIFT_NAME: Final = f"flowfabric drift{STATE_COPY_SUFFIX}"
 GROUP_STOP_SUFFIX: Final = " stop"
 """The suffix of the event, not an entry, at which a group has stopped waiting for its members' steps."""
 

@@ -124,6 +124,7 @@ class Handler(Generic[P, R]):
         lock: str | KeyOption | None = None,
         overlap: OverlapPolicy | None = None,
         store_logs: bool | None = None,
+        strict: bool | None = None,
     ) -> None:
         self.function = function
         self.origin = origin_of(function)
@@ -137,6 +138,7 @@ class Handler(Generic[P, R]):
         self.process = process
         self.resident = resident
         self.store_logs = store_logs
+        self.strict = strict
         self.retried_classes = tuple(condition for condition in retry_on if not isinstance(condition, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)

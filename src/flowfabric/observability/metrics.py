@@ -46,6 +46,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.flows import AddEdgesArgs, SetEdgeGroupPolicyArgs, SubmitFlowArgs
 from flowfabric.contracts.ids import minted_at_ms
+from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, RenewLeaseArgs
 from flowfabric.contracts.quotas import (
     AdmissionConcurrencyExceeded,
@@ -108,6 +109,7 @@ _METRICS: Final = {
     "execution ends.",
     "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the execution "
     "ends.",
+    "ff_drift_total{kind}": "Recorded calls to which unchanged code has given other arguments.",
     "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot.",
     "ff_commit_total{outcome}": "Commits, by outcome: committed or conflict.",
     "ff_commit_duration_seconds": "Duration of commits.",
@@ -148,6 +150,7 @@ class Claim(NamedTuple):
     """The time of the claim, on this process's monotonic clock."""
     waited_s: float | None
     """The number of seconds from submission to claim, or None if the execution id has no creation time."""
+    kind: str = UNKNOWN
 
 
 class Definition(NamedTuple):
@@ -271,6 +274,11 @@ class Metrics:
                 self._series("ff_budget_hit_total", self._dimensions.of(answer.dimension)).inc()
             case _, BaseException():
                 pass
+            case RecordStepArgs(drifted_calls=calls), _:
+                if calls:
+                    claim = self._claims.get(command.execution_id)
+                    kind = UNKNOWN if claim is None else self._kinds.of(claim.kind)
+                    self._series("ff_drift_total", kind).inc(len(calls))
             case SetEdgeGroupPolicyArgs(policy=policy), _:
                 self._series("ff_edge_group_policy_total", policy.__struct_config__.tag).inc()
             case AddEdgesArgs(groups=groups) | SubmitFlowArgs(groups=groups), _:
@@ -287,7 +295,9 @@ class Metrics:
                 for work in answer.claims:
                     lane = self._lanes.of(work.lane_id)
                     self._series("ff_claim_from_grant_duration_seconds", lane).observe(elapsed_s)
-                    self._claims[work.execution_id] = Claim(lane, self._clock(), _waited_s(work))
+                    self._claims[work.execution_id] = Claim(
+                        lane, self._clock(), _waited_s(work), work.execution_kind
+                    )
                     if len(self._claims) > CLAIMS_MAX:
                         self._claims.popitem(last=False)
             case CompleteExecutionArgs():
@@ -343,6 +353,7 @@ class Metrics:
         label = self._kinds.of(kind)
         for outcome in ("completed", "failed", "expired"):
             self._series("ff_execution_ended_total", label, outcome)
+        self._series("ff_drift_total", label)
         return label
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:

@@ -216,13 +216,16 @@ class LibraryStep:
             return None
         return error_of(journal.value_of(entry, StepFailure), None, journal.leased.hold_back)
 
-    async def run(self, function: Callable[[], Coroutine[Any, Any, T]], fingerprint: str) -> T:
+    async def run(
+        self, function: Callable[[], Coroutine[Any, Any, T]], fingerprint: str, *, may_vary: bool = False
+    ) -> T:
         """Return the recorded result, or call the function and record its result as its annotated type.
 
         Args:
             function: the step's function.
-            fingerprint: a digest of the call's arguments. It may change between runs, but if two calls swap
-                their fingerprints, the execution is held back.
+            fingerprint: a digest of the call's arguments. If two calls swap their fingerprints, the
+                execution is held back.
+            may_vary: whether the digest covers a possible credential, so that a change is no drift.
         """
 
         @functools.wraps(function)
@@ -234,7 +237,7 @@ class LibraryStep:
         call.arguments = self._values
         try:
             result: T = await run_step(
-                self._runtime, self._key, functools.partial(step, fingerprint), call=call
+                self._runtime, self._key, functools.partial(step, fingerprint), call=call, may_vary=may_vary
             )
         finally:
             self._failure = call.failure

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from flowfabric import errors
 from flowfabric.contracts.executions import DelayExecutionArgs
+from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT
 from flowfabric.engine.event_loop import running_loop
-from flowfabric.reruns.branches import Try, is_inside_step
+from flowfabric.reruns.branches import Branch, Try, is_inside_step
 from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.reruns.threads import CallingThread
@@ -26,6 +27,7 @@ from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
+from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.matcher import Matcher
 from flowfabric.task.matching.sources import Sources
 from flowfabric.task.state import RunState
@@ -140,6 +142,25 @@ class Runtime:
     def matcher(self) -> Matcher:
         """The comparison of the handler's calls with the journal, which is built with it."""
         return cast("Matcher", self.journal.checks)
+
+    @Part
+    def outside_ids(self) -> frozenset[int]:
+        """The ids of the dependencies and of the handler's closure cells, which no fingerprint covers."""
+        return self._current_sources().outside_ids() if self.claim.journal_format >= FORMAT_5 else frozenset()
+
+    @Part
+    def _basis(self) -> int:
+        claim = self.claim
+        if claim.journal_format < FORMAT_5:
+            return 0
+        facts = self.journal.release, claim.execution_id, claim.input_revision, claim.state_revision
+        # Fingerprints under another key cannot be compared, so the basis changes with the key.
+        return self.leased.stored_fingerprint(digest_of("basis", facts))
+
+    def basis_in(self, branch: Branch) -> int:
+        """Return the basis of a call's arguments (see ``matching.drift``), or 0 if they may vary."""
+        may_vary = branch.is_in_step or self.has_read_lease or self.journal.has_read_run_state
+        return 0 if may_vary else self._basis
 
     @Part
     def waits(self) -> Waits:

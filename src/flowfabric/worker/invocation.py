@@ -66,6 +66,8 @@ class WorkerContext(NamedTuple):
     tracing: StepTracing | None
     store_logs: bool | None
     log_policy: LogPolicy
+    is_strict: bool
+    holds_misfits: bool
     broken_hooks: tuple[str, ...] = ()
 
 
@@ -204,7 +206,14 @@ class Invocation:
             claim,
             self._entries,
             run=run,
-            deployment=Deployment(worker.release, handler.version, worker.broken_hooks, worker.tracing),
+            deployment=Deployment(
+                worker.release,
+                handler.version,
+                worker.broken_hooks,
+                worker.tracing,
+                worker.is_strict if handler.strict is None else handler.strict,
+                worker.holds_misfits,
+            ),
             submissions=worker.submissions,
             processes=worker.processes,
         )

@@ -64,6 +64,7 @@ class HeldBack(NamedTuple):
 
     reason: str
     has_begun: bool = True
+    if_waived: str = ""
 
 
 class HandedOver(NamedTuple):
@@ -115,7 +116,7 @@ def outcome_of(
         if task is not None and task.cancelling() > lease.cancellations:
             raise error
     if lease.phase is Phase.HELD_BACK and not lease.is_refused:
-        return HeldBack(lease.hold_back_reason, has_begun)
+        return HeldBack(lease.hold_back_reason, has_begun, lease.if_waived)
     if not lease.is_open:
         warn_of_swallowed_interrupt(lease.claim, error)
         return Released()
@@ -219,10 +220,14 @@ async def _command(
             return ExpireExecutionArgs(execution_id=claim.execution_id, expire_reason=reason)
         case HandedOver(until):
             return DelayExecutionArgs(**fields, delay_until=until, source=LEASE_HOLDER)
-        case HeldBack(text, has_begun):
+        case HeldBack(text, has_begun, if_waived):
             log.warning("%s is held back and will be tried again later: %s", claim.execution_id, text)
             return HoldBackExecutionArgs(
-                **fields, reason=printable(text), release=release, has_begun=has_begun
+                **fields,
+                reason=printable(text),
+                release=release,
+                has_begun=has_begun,
+                if_waived=printable(if_waived),
             )
     retry_after_ms = None
     # The report itself will meet the same error, and handle it.

@@ -92,6 +92,8 @@ class Runner:
         carried: CarriedVariables | None = None,
         store_logs: bool | None = None,
         log_policy: LogPolicy | None = None,
+        strict: bool = False,
+        holds_misfits: bool = False,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop.
@@ -117,6 +119,8 @@ class Runner:
             tracing,
             store_logs,
             log_policy or LogPolicy(handlers.values()),
+            strict,
+            holds_misfits,
         )
 
     def _process_pool(self) -> ProcessPool:

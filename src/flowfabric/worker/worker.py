@@ -154,6 +154,7 @@ class Worker:
         sweeps_blobs: whether to remove the unreferenced blobs of the engine's ``Offload`` codec once a day.
         store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
         log_policy: the rules for stored log records, if the app has its own.
+        strict: whether a run is held back if its handler breaks the contract.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -176,6 +177,7 @@ class Worker:
         sweeps_blobs: bool = False,
         store_logs: bool | None = None,
         log_policy: LogPolicy | None = None,
+        strict: bool = False,
     ) -> None:
         self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
@@ -213,6 +215,7 @@ class Worker:
             carried=carried,
             store_logs=store_logs,
             log_policy=log_policy,
+            strict=strict,
             cache_limits=CacheLimits(
                 journal_bytes=self.options.journal_cache_mb << 20,
                 min_entries=self.options.journal_cache_min_entries,

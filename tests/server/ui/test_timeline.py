@@ -537,3 +537,21 @@ async def test_a_decision_reads_the_same_however_it_was_given(
         assert f"{verb.title()} the run order" in plain((await client.get("/ui/log")).text)
     await sim.settle()
     assert (await visit(run)).rows == [f"Approval Ship it? {verb} by ada"]
+
+
+async def test_drift_marks_its_row_and_its_fold(start, sim, visit, tick):
+    async def job(task: Task):
+        await task.step("steady", tick)
+        await task.step("stamp", str, sim.now)
+        for _ in range(30):
+            await task.step("send", str, sim.now)
+        await task.sleep(60)
+
+    run = await start(job)
+    await run.result()
+    page = await visit(run)
+    assert sorted(row.strip() for row in page.rows if "drift" in row) == [
+        "send \xd7 30 drift in 30 calls",
+        "stamp drift",
+    ]
+    assert "stamp was given other arguments" in page.markup

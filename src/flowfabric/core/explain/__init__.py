@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.contract import drift_message, shown_call
 from flowfabric.core.explain.blockers import explain_blocked
 from flowfabric.core.explain.endings import explain_ended
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending
@@ -46,6 +47,8 @@ def explain(facts: Facts) -> Explanation:
         reason = _with_lock(reason, facts)
     if execution.overlap is not None and execution.overlap.newest_id:
         reason = _with_overlap(reason, execution)
+    if execution.first_drift is not None:
+        reason = _with_drift(reason, *execution.first_drift, execution.drift_count)
     if execution.hook_of:
         sentence = f"It handles the failure of {facts.run(execution.hook_of)}."
         reason = _extended(reason, sentence, hook_of=execution.hook_of)
@@ -112,6 +115,12 @@ def _with_next_try(reason: Reason, facts: Facts, entry: JournalRecord) -> Reason
         reason, sentence, step=failed.step, failed_tries=failed.number, next_try_at=entry.wake_at
     )
     return replace(reason, names=(*reason.names, facts.retried_step))
+
+
+def _with_drift(reason: Reason, name: str, ordinal: int, count: int) -> Reason:
+    message = drift_message(shown_call(name, ordinal), count)
+    sentence = "" if message in reason.sentence else f"A re-run has found {message}."
+    return replace(_extended(reason, sentence, drifted_calls=count), names=(*reason.names, name))
 
 
 def _with_lock(reason: Reason, facts: Facts) -> Reason:

@@ -460,6 +460,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     has_result: bool = False
     journal_generation: int = 0
+    drift_count: int = 0
+    """The number of the journal's calls that unchanged code has given other arguments."""
+    first_drift: tuple[str, int] | None = None
+    """The full name and the ordinal of the first such call."""
     quota_key: str = ""
     compensations: int = 0
     """The number of compensations registered in the journal.

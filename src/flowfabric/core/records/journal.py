@@ -30,6 +30,7 @@ class JournalRecord(Record):
     started_at: int | None = None
     process: ProcessUsage | None = None
     fingerprint: int = 0
+    basis: int = 0
     role: str = ""
     """The value of a ``core.roles.Role``. Empty in the entries that releases before format 4 have written."""
     full_name: str = ""

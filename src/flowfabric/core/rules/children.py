@@ -238,6 +238,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         value,
         role,
         fingerprint=args.fingerprint,
+        basis=args.basis,
         full_name=args.full_name,
         follows_state=args.follows_state,
     )

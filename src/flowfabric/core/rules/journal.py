@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.journal import (
     CachedEntry,
-    ChangedCall,
     CompensationState,
     FailedTry,
     JournalEntry,
@@ -26,7 +25,6 @@ from flowfabric.contracts.journal import (
     StepRecorded,
 )
 from flowfabric.contracts.signals import ResumeSignal
-from flowfabric.core.events import Family
 from flowfabric.core.journal_pointer import parse_journal_pointer
 from flowfabric.core.records import (
     Execution,
@@ -39,13 +37,14 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.roles import Role, checked_role, is_digest, unescape
+from flowfabric.core.roles import Role, checked_role
+from flowfabric.core.rules.call_reports import report_calls
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.locks import note_use_of_state
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
-from flowfabric.core.rules.shared.transitions import close_waitpoints, publish, reset_lost_leases
+from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -139,6 +138,7 @@ def _record(
             compensation=None if step is None else step.compensation,
             process=None if sleep is None else sleep.process,
             fingerprint=0 if step is None else step.fingerprint,
+            basis=0 if step is None else step.basis,
             started_at=None if args.took_ms is None else max(ended_at - args.took_ms, lease.acquired_at),
             ended_at=None if ended_at == work.now else ended_at,
             role=role,
@@ -176,17 +176,8 @@ def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) 
         _end_waits(work, execution, step)
     if step.withdrawn_question is not None:
         _withdraw_question(work, execution, step.withdrawn_question)
-    if step.changed_call is not None:
-        _report_changed_call(work, execution, step.changed_call)
-
-
-def _report_changed_call(work: Work, execution: Execution, call: ChangedCall) -> None:
-    """Publish a ``call_changed`` event. It has none of the call's values, which may be secret."""
-    identity = journal_identity(execution.execution_id, execution.journal_generation, call.name, call.ordinal)
-    entry = work.read(JournalRecord, identity) if is_digest(call.name) else None
-    name = unescape(entry.full_name if entry and entry.full_name else call.name)
-    effect = "reused" if call.is_reused else "ran_again"
-    publish(work, execution, Family.EXECUTION, "call_changed", call=name, ordinal=call.ordinal, effect=effect)
+    if step.changed_call is not None or step.drifted_calls:
+        report_calls(work, execution, step)
 
 
 def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:
@@ -377,6 +368,7 @@ def journal_once(
     *,
     is_checked: bool = False,
     fingerprint: int = 0,
+    basis: int = 0,
     full_name: str = "",
     follows_state: bool = False,
     started_at: int | None = None,
@@ -397,6 +389,7 @@ def journal_once(
         value=msgspec.msgpack.encode(value),
         is_checked=is_checked,
         fingerprint=fingerprint,
+        basis=basis,
         role=str(role),
         full_name=full_name,
         follows_state=follows_state,
@@ -454,6 +447,7 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         compensation=record.compensation,
         process=record.process,
         fingerprint=record.fingerprint,
+        basis=record.basis,
         role=record.role,
         full_name=record.full_name,
         input_revision=record.input_revision,

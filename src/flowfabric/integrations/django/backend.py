@@ -57,6 +57,7 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     app: str | None = None
     database: str | None = None
     retries: int | None = None
+    strict: bool | None = None
 
 
 class TaskArguments(TypedDict):
@@ -104,6 +105,8 @@ class FlowFabricBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}]['OPTIONS'] must set either 'url' or 'app', not both, "
                 "and 'app' must be the import path of a flowfabric.sync.FlowFabric instance."
             )
+        if options.strict is not None:
+            app._app._strict = options.strict  # noqa: SLF001
         self.ff = _apps.setdefault((alias, options), app)
 
     @property

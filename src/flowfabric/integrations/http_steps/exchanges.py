@@ -223,7 +223,7 @@ class Exchange:
             return await self._send(transfer)
 
         try:
-            return await step.run(send, identity.fingerprint)
+            return await step.run(send, identity.fingerprint, may_vary=identity.may_vary)
         except Unencodable as error:
             self._settings.unrecorded[identity] = error
             raise self._too_large(error) from error

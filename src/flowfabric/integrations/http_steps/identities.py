@@ -55,6 +55,7 @@ class Identity:
         address: a hash of the method, host and path.
         content: a hash of the query and body, without anything that may be a credential.
         fingerprint: the same hash, but with the parameters that are credentials only in some APIs.
+        may_vary: whether the request has such parameters.
     """
 
     label: str
@@ -62,6 +63,7 @@ class Identity:
     address: str
     content: str
     fingerprint: str
+    may_vary: bool = False
 
 
 async def identity_of(request: Any) -> Identity:
@@ -78,13 +80,15 @@ async def identity_of(request: Any) -> Identity:
         await in_slices(digest.update, memoryview(body)[start:end])
         start = end + len(boundary)
     content = digest.hexdigest()
-    digest.update(ascii([item for item in query if _may_be_data(item[0])]).encode())
+    doubtful = [item for item in query if _may_be_data(item[0])]
+    digest.update(ascii(doubtful).encode())
     return Identity(
         label=label,
         name=f"{label} {address[:8]}",
         address=address,
         content=content,
         fingerprint=digest.hexdigest(),
+        may_vary=bool(doubtful),
     )
 
 

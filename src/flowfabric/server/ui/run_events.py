@@ -58,6 +58,8 @@ def _describe(event: AnyEvent) -> tuple[str, str]:
             if effect == "reused":
                 return "call changed", f"{call} was not repeated, although a varying value or header differs"
             return "call changed", f"{call} ran again with other values"
+        case HistoryEvent(name="drift", data={"call": call}):
+            return "drift", f"{call} was given other arguments than it was recorded with"
     assert not isinstance(event, LeaseEvent)
     details = (event.data.get(name) for name in ("actor", "reason"))
     detail = ": ".join(str(detail) for detail in details if detail)

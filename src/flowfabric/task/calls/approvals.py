@@ -193,7 +193,12 @@ class ApprovalWait:
                     with self._notifying():
                         journal_key = journal.next_key(self._step_name(request))
                         await run_step(
-                            self._runtime, journal_key, partial(notify, request), options, invoke=invoke
+                            self._runtime,
+                            journal_key,
+                            partial(notify, request),
+                            options,
+                            invoke=invoke,
+                            may_vary=True,
                         )
             if self._edit is not None:
                 await self._settle_arguments(*self._edit)

@@ -211,7 +211,7 @@ class Group:
 
         The value is True inside a step, because each new try of the step needs the children again.
         """
-        self._fingerprint = 0
+        self._fingerprint = self._basis = 0
         self._is_new = False
         """Whether the group was just submitted, so that there are no results to read yet."""
         self._is_awaited = True
@@ -386,8 +386,9 @@ class Group:
                 f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
                 "or take them from the handler's input or from a step's result"
             )
+        self._basis = self._runtime.basis_in(journal.branch())
         self._runtime.matcher.compare(
-            self.journal_key, entry, self._fingerprint, self._inputs, fingerprint_of_inputs
+            self.journal_key, entry, self._fingerprint, self._inputs, fingerprint_of_inputs, basis=self._basis
         )
         return entry
 
@@ -420,6 +421,7 @@ class Group:
                 result_name=None if self._result_key is None else self._result_key[0],
                 lineage=() if self.is_detached else current_lineage(),
                 fingerprint=self._fingerprint,
+                basis=self._basis,
                 role=str(Role.CHILDREN if self._entry_key == self.journal_key else Role.RESUBMISSION),
                 full_name=runtime.journal.full_name(self._entry_key),
                 follows_state=runtime.journal.has_read_state,

@@ -122,7 +122,10 @@ class JournalledCalls:
             return await perform(RepeatableSender(runtime, journal_key, sender))
         async with journal.call(journal_key, is_optional=True) as call:
             entry = journal.get(journal_key, role)
-            runtime.matcher.compare(journal_key, entry, fingerprint, arguments)
+            # The other calls' arguments are commands, to which the client adds new ids and times.
+            has_own_values = role is Role.SUBMISSION or name[0] == "run.signal"
+            basis = runtime.basis_in(call.branch) if has_own_values else 0
+            runtime.matcher.compare(journal_key, entry, fingerprint, arguments, basis=basis)
             if entry is not None:
                 call.ended_at(entry.recorded_at, is_wait=False)
                 value: T = self._read(entry, returns)[0]
@@ -145,7 +148,9 @@ class JournalledCalls:
                     Wait(wake_at=await self._next_poll(journal_key, LANE_POLL_MS_MIN))
                 )
             took_ms = round((self.loop.time() - began) * 1_000)
-            await self._record(journal_key, role, value, took_ms=took_ms, fingerprint=fingerprint)
+            await self._record(
+                journal_key, role, value, took_ms=took_ms, fingerprint=fingerprint, basis=basis
+            )
             return value
 
     def note_result(self, value: Any, kind: Any) -> None:

@@ -42,7 +42,7 @@ from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
-from flowfabric.task.matching.fingerprints import fingerprint_of
+from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
 from flowfabric.task.stored_errors.exceptions import summary
 
 if TYPE_CHECKING:
@@ -89,6 +89,7 @@ async def run_step(
     invoke: Invoke | None = None,
     role: Role = Role.STEP,
     call: JournalCall | None = None,
+    may_vary: bool = False,
 ) -> Any:
     """Return a step's recorded result, or run the step and record its result.
 
@@ -101,17 +102,20 @@ async def run_step(
         role: the role of the entry. ``UNDO`` discards the result. With any role but that and ``STEP``, the
             function is the engine's own, and its entry gets no duration.
         call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
+        may_vary: whether the arguments may differ in a re-run of a correct handler, so that they never drift.
     """
     journal, is_compensation = runtime.journal, role is Role.UNDO
     returns = Any if is_compensation else return_type(function)
-    fingerprint, is_mutable = fingerprint_of(journal_key[0], function)
+    values = fingerprinted_values(function, runtime.outside_ids)
+    fingerprint = step_digest(journal_key[0], values)
 
     # Leaving this block waits for the step's place in the event order, and then delivers the result or
     # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         # Look up
         entry = journal.find(journal_key, role)
-        runtime.matcher.compare(journal_key, entry, fingerprint, function)
+        basis = 0 if may_vary or role is not Role.STEP else runtime.basis_in(call.branch)
+        runtime.matcher.compare(journal_key, entry, fingerprint, values, step_digest, basis=basis)
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
@@ -128,7 +132,9 @@ async def run_step(
         value = await tries.until_success(function)
 
         # Record. An async function that returns although it was cancelled may have cut its work short.
-        if is_mutable and fingerprint_of(journal_key[0], function)[0] != fingerprint:
+        if is_mutable(function, values) and fingerprint != step_digest(
+            journal_key[0], fingerprinted_values(function, runtime.outside_ids)
+        ):
             # The function mutated its arguments. A re-run skips the function and may see other argument
             # values, so no fingerprint is stored.
             fingerprint = 0
@@ -141,6 +147,7 @@ async def run_step(
             took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
             compensation=CompensationState.DONE if is_compensation else None,
             fingerprint=fingerprint,
+            basis=fingerprint and basis,
             given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
         )
         if journal.leased.lease.phase is Phase.HANDING_OVER:

@@ -57,6 +57,13 @@ class Ending(NamedTuple):
     failed_at: int | None
 
 
+class Finding(Protocol):
+    """Evidence that the handler has broken the contract."""
+
+    async def report(self) -> None:
+        """Store the evidence once, and hold a strict handler back."""
+
+
 class Checks(Protocol):
     """The journal's view of the matcher.
 
@@ -67,6 +74,10 @@ class Checks(Protocol):
 
     is_rerun: bool
     follows_failure: bool
+
+    @property
+    def drift(self) -> Finding | None:
+        """The recorded calls to which this run has given other arguments, if there are any."""
 
     def choose_key(self, request: KeyRequest) -> tuple[JournalKey, int]:
         """Return a call's key and its name's new count, during an exception or after a failure."""

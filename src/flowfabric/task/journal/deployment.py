@@ -30,9 +30,13 @@ class Deployment(NamedTuple):
         version: the handler's version, if it has one.
         broken_hooks: the names of the asyncio hooks that do not work in this process.
         tracing: the step tracer, or None if tracing is off.
+        is_strict: whether a broken contract holds a run back, unless an operator has waived that.
+        holds_misfits: whether code that does not fit the journal is held back in any case, as in a check.
     """
 
     release: str = ""
     version: int | None = None
     broken_hooks: Sequence[str] = ()
     tracing: StepTracing | None = None
+    is_strict: bool = False
+    holds_misfits: bool = False

@@ -14,7 +14,8 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role
+from flowfabric.core.contract import shown_call
+from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role, unescape
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop
@@ -102,6 +103,12 @@ class Entries:
         """Return the ``full_name`` to store with an entry: empty, unless the entry's name is a digest."""
         full_name = self.full_names.get(journal_key[0], "")
         return full_name if len(full_name) <= TEXT_CHARS_MAX else ""
+
+    def shown(self, journal_key: JournalKey) -> str:
+        """Return a call's name as messages quote it."""
+        name, ordinal = journal_key
+        entry = self.recorded.get(journal_key)
+        return shown_call(unescape(self.full_names.get(name) or (entry and entry.full_name) or name), ordinal)
 
     def value_of(self, entry: JournalEntry, returns: Any) -> Any:
         """Decode a recorded value. If the value has the wrong type, the execution is held back."""

@@ -73,6 +73,8 @@ class Journal(Entries):
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         returned_failures: the failures that integrations have passed on, if there are any.
         version: the handler's version, if it has one.
+        is_strict: whether a broken contract holds the run back.
+        holds_misfits: whether code that does not fit the journal does so.
         has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
             ``task.attempt``.
     """
@@ -91,6 +93,8 @@ class Journal(Entries):
         super().__init__(leased, entries)
         claim = self.claim
         self.run, self.root, self.version = run, root, code.version
+        self.is_strict = code.is_strict and not claim.is_strictness_waived
+        self.holds_misfits = bool(code.version) or self.is_strict or code.holds_misfits
         self.tracing = code.tracing
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
@@ -301,6 +305,8 @@ class Journal(Entries):
             self.leased.lease.require_call()
         if log is not None and (self.checks.is_rerun or self._broken_hooks):
             await self._require_fit(call, log.gate, is_wait=is_wait)
+        if self.checks.drift is not None:
+            await self.checks.drift.report()
         call.new = None
         if not call.is_optional:
             self.compensations.is_caught_up = True
@@ -398,6 +404,8 @@ class Journal(Entries):
         lease, reasons = self.leased.lease, self.reasons_of(error)
         with engine_code():
             if not lease.is_interrupted:
+                if self.checks.drift is not None:
+                    await self.checks.drift.report()
                 retried, claim = log.retried_failures(reasons), self.claim
                 if self.checks.follows_failure:
                     # This comes first, because the retry markers let a re-run get further.
@@ -424,6 +432,9 @@ class Journal(Entries):
         """
         if self.root_log.gate.code.branches:
             await self.run.deliver_cancellations(self.root_log.gate)
+        if self.checks.drift is not None:
+            with engine_code():
+                await self.checks.drift.report()
         if self.root_log.has_cleanups:
             self.root.continued_at = next_tick()
             with engine_code():

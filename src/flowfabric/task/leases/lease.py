@@ -122,6 +122,7 @@ class Lease:
         phase: the stage of the lease's life.
         stop_reason: why the handler was stopped, or None.
         hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
+        if_waived: what an ordinary app would do instead, if only strictness holds the execution back.
         interrupted_at: the value of ``next_tick`` when the handler was first stopped or lost its lease, or 0.
         task: the asyncio task that a stop cancels, while the handler runs.
         cancellations: how often the lease has cancelled that task: 0 or 1.
@@ -147,7 +148,7 @@ class Lease:
 
     phase = Phase.HELD
     stop_reason: Stop | None = None
-    hold_back_reason = ""
+    hold_back_reason = if_waived = ""
     interrupted_at = cancellations = 0
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None
@@ -250,14 +251,14 @@ class Lease:
         self.suspend()
         raise ExecutionSuspendedInterrupt
 
-    def hold_back(self, reason: str) -> NoReturn:
+    def hold_back(self, reason: str, *, if_waived: str = "") -> NoReturn:
         """Interrupt the handler, because this version of the code cannot continue with the stored state.
 
         The worker reports the reason even if the handler swallows the interrupt.
         """
         reason = self.storable(reason, sys.exception())
         if self.phase in _OPEN:
-            self.hold_back_reason = reason
+            self.hold_back_reason, self.if_waived = reason, if_waived
             self._close(Phase.HELD_BACK)
         raise HeldBackInterrupt(reason)
 

@@ -22,7 +22,7 @@ from flowfabric.handlers import BoundCall
 from flowfabric.util.classes import is_a
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
 _ORDER_BITS: Final = 24
@@ -54,39 +54,48 @@ def plain_form(value: Any) -> Any:
     return vars(value) if hasattr(type(value), "__pydantic_fields__") else None
 
 
+def _declared_form(value: Any) -> Any:
+    """Return ``plain_form`` without a model's cached properties, which an earlier step may have filled."""
+    form, fields = plain_form(value), getattr(type(value), "__pydantic_fields__", None)
+    return form if fields is None else {name: one for name, one in form.items() if name in fields}
+
+
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=plain_form, order="deterministic").encode
+_encode_declared: Final = msgspec.msgpack.Encoder(enc_hook=_declared_form, order="deterministic").encode
 _encode_unsorted: Final = msgspec.msgpack.Encoder(enc_hook=plain_form).encode
 
 
-def fingerprint_of(name: str, function: functools.partial[Any]) -> tuple[int, bool]:
-    """Return a step's fingerprint, and whether its function could mutate the fingerprinted arguments."""
-    values = fingerprinted_values(function)
-    if function.args or function.keywords:
-        return digest_of(name, values), not _SCALARS.issuperset(map(type, values))
-    return digest_of(name, values), bool(values)
-
-
-def fingerprinted_values(function: functools.partial[Any]) -> list[Any]:
+def fingerprinted_values(function: functools.partial[Any], outside: Collection[int] = ()) -> list[Any]:
     """Return the values that a step's fingerprint covers.
 
     A function without arguments is usually a lambda, so the strings and numbers in its closure are
-    fingerprinted instead.
+    fingerprinted instead. ``outside`` has the ids of the values and closure cells that do not count.
     """
-    arguments = (*function.args, *function.keywords.values())
+    arguments: Iterable[Any] = (*function.args, *function.keywords.values())
     if not arguments and isinstance(inner := function.func, FunctionType):
         values = list(inner.__defaults__ or ())
         for cell in inner.__closure__ or ():
             with suppress(ValueError):  # a closure variable may not be assigned yet
-                values.append(cell.cell_contents)
-        return [value for value in values if type(value) in _SCALARS]
+                if id(cell) not in outside:
+                    values.append(cell.cell_contents)
+        return [value for value in values if type(value) in _SCALARS and id(value) not in outside]
+    if outside and any(map(outside.__contains__, map(id, arguments))):
+        arguments = (None if id(value) in outside else value for value in arguments)
     return [*map(_head, arguments)]
+
+
+def is_mutable(function: functools.partial[Any], values: list[Any]) -> bool:
+    """Return whether a step's function could change its fingerprinted values."""
+    if function.args or function.keywords:
+        return not _SCALARS.issuperset(map(type, values))
+    return bool(values)
 
 
 def fingerprint_of_step(name: str, function: functools.partial[Any]) -> int:
     """Return the fingerprint by which a retry recognises a step. It covers names and whole collections."""
     if not (function.args or function.keywords):
         purpose = purpose_of(function)
-        return fingerprint_of(name, function)[0] if purpose is None else digest_of(name, purpose)
+        return digest_of(name, fingerprinted_values(function) if purpose is None else purpose)
     keywords = {key: value_digest(value) for key, value in function.keywords.items()}
     return digest_of(name, [*map(value_digest, function.args), keywords])
 
@@ -198,15 +207,19 @@ def is_reordered(recorded: int, current: int) -> bool:
     return bool(recorded) and recorded != current and recorded >> _ORDER_BITS == current >> _ORDER_BITS
 
 
-def digest_of(name: str, arguments: Any) -> int:
+def digest_of(name: str, arguments: Any, encode: Callable[[Any], bytes] = _encode) -> int:
     """Hash a call's name and arguments. Return 0 if there are no arguments or they cannot be encoded."""
     if not arguments:
         return 0
     try:
-        data = _encode((name.rpartition(" > ")[2], arguments))
+        data = encode((name.rpartition(" > ")[2], arguments))
     except Exception:  # noqa: BLE001 - encoding fails for cycles, huge integers and unsortable keys
         return 0
     return int.from_bytes(hashlib.blake2b(data, digest_size=6).digest())
+
+
+step_digest: Final = functools.partial(digest_of, encode=_encode_declared)
+"""Hash a step's name and its ``fingerprinted_values``."""
 
 
 def encoded(arguments: Any) -> bytes:

@@ -14,6 +14,7 @@ from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.corrections import Correction
+from flowfabric.task.matching.drift import Drift
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.retries import Format4Retries
 from flowfabric.task.matching.leftovers.retries import Retries
@@ -43,11 +44,13 @@ class Matcher:
 
     Attributes:
         correction: the entries of earlier inputs, if the input was corrected.
+        drift: the recorded calls to which this run has given other arguments, if there are any.
     """
 
     follows_failure = False
     _misdelivery: tuple[str, dict[JournalKey, bytes]] | None = None
     correction: Correction | None = None
+    drift: Drift | None = None
 
     def __init__(
         self, journal: Journal, entries: Sequence[JournalEntry], sources: Callable[[], Sources]
@@ -100,14 +103,25 @@ class Matcher:
         fingerprint: int,
         arguments: Any,
         digest: Callable[[str, Any], int] = digest_of,
+        *,
+        basis: int,
     ) -> None:
-        """Compare a call with its entry, if it has one; see ``JournalGuard.compare``."""
+        """Compare a call with its entry, if it has one; see ``JournalGuard.compare`` and ``drift``."""
         if self._journal.recorded:
             recorded = 0 if entry is None else entry.fingerprint
             if reason := self.guard.compare(journal_key, recorded, fingerprint, arguments, digest):
                 self._refuse_misdelivery(reason)
+            if recorded not in (0, fingerprint) and entry is not None and entry.basis == basis != 0:
+                self._note_drift(journal_key, recorded, fingerprint)
         if entry is not None and self.correction is not None:
             self.correction.compare(journal_key, fingerprint)
+
+    def _note_drift(self, journal_key: JournalKey, recorded: int, fingerprint: int) -> None:
+        """Add a call to ``drift`` if its arguments differ. A retry has its own rule for leftovers."""
+        is_leftover = journal_key[1] in self.guard.leftovers.get(journal_key[0], ())
+        if not is_leftover and recorded != self._journal.leased.stored_fingerprint(fingerprint):
+            self.drift = self.drift or Drift(self._journal, journal_key)
+            self.drift.add(journal_key)
 
     def _refuse_misdelivery(self, reason: str) -> None:
         """Hold the execution back. A rollback goes on, to see whether this concerns its compensations."""

@@ -51,6 +51,14 @@ class Sources:
         own = {"self": getattr(function, "__self__", None)}
         return {**getattr(function, "__globals__", {}), **closure_of(function), **own, **self._dependencies}
 
+    def outside_ids(self) -> frozenset[int]:
+        """Return the ids of the dependencies, and of the cells of the variables around the handler.
+
+        Equal numbers may be one object, so a number's id does not show that it is a dependency.
+        """
+        values = [one for one in self._dependencies.values() if type(one) not in (int, bool, type(None))]
+        return frozenset(map(id, (*values, *(getattr(self.function, "__closure__", None) or ()))))
+
     @functools.cached_property
     def tables(self) -> dict[int, dict[int, Any]]:
         """The cache for the first, second and further large collections among a compensation's values."""

@@ -18,20 +18,20 @@ import time
 from bisect import bisect_right
 from collections import defaultdict, deque
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import accumulate, chain
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from flowfabric.codec import Undecodable
 from flowfabric.core import roles
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import Role, role_of
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
-from flowfabric.task.matching.fingerprints import fingerprinted_values
 from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ UNREACHED_SHOWN: Final = 10
 class JournalGuard:
     """A checker that compares one handler run's calls with the entries that earlier runs have recorded.
 
-    A skipped step holds the execution back if the handler has a version. Otherwise it is logged.
+    A skipped step holds the execution back if the handler has a version or is strict. Otherwise it is logged.
 
     Args:
         journal: the journal, whose lease is used to hold the execution back.
@@ -80,7 +80,7 @@ class JournalGuard:
         self.received_sets = ReceivedSets()
         self._journal, self._entries, self._correction = journal, entries, correction
         self._leased, self._full_names = journal.leased, journal.full_names
-        self._ordinals, self._version = journal.ordinals, journal.version
+        self._ordinals, self._shown = journal.ordinals, journal.shown
         self._misdelivered: dict[int, JournalKey] = {}
         """The keys of the entries whose results were returned to a call with different arguments.
 
@@ -103,8 +103,8 @@ class JournalGuard:
         """Return the evidence that recorded results go to the wrong calls, or else an empty string.
 
         ``recorded`` is the entry's fingerprint, or 0 without one. Different arguments alone prove nothing,
-        since timestamps, ids or an LLM prompt may legitimately change. ``arguments`` is a step's function,
-        or else the values that ``digest`` turns into the fingerprint.
+        since timestamps, ids or an LLM prompt may legitimately change. ``arguments`` are the values
+        that ``digest`` turns into the fingerprint.
         """
         if not (recorded or self._misdelivered):
             return ""
@@ -141,8 +141,7 @@ class JournalGuard:
         searched = searched_calls(self._leased.submitter_id, self._journal.release)
         if recorded in searched:
             return False
-        values = fingerprinted_values(arguments) if isinstance(arguments, partial) else arguments
-        for picks in self.received_sets.with_other_picks(journal_key[0].rpartition(" > ")[2], values):
+        for picks in self.received_sets.with_other_picks(journal_key[0].rpartition(" > ")[2], arguments):
             if self._leased.stored_fingerprint(digest(journal_key[0], picks)) == recorded:
                 return True
         searched.add(recorded)
@@ -152,13 +151,19 @@ class JournalGuard:
         """Check that no recorded step was skipped before a new call starts.
 
         Raises:
-            HeldBackInterrupt: a recorded step was skipped, and the handler has a version.
+            HeldBackInterrupt: a recorded step was skipped, and the handler has a version or is strict.
         """
         if role in roles.ADDABLE or self._journal.may_diverge():
             return
-        if self._version and _is_in_winner(branch, is_wait=is_wait):
-            self._leased.hold_back(
-                f"{self._shown(journal_key)} would begin in a branch that has already won its race"
+        holds_misfits = self._journal.holds_misfits
+        if holds_misfits and _is_in_winner(branch, is_wait=is_wait):
+            new = self._shown(journal_key)
+            self._hold_back(
+                Rule.NAMES.cited(
+                    f"{new} would begin in a branch that has already won its race",
+                    "Raise version=, and make the new call under `if task.version`",
+                ),
+                f"{new} runs, although its race is over",
             )
         gate = branch.gate
         assert gate is not None
@@ -171,7 +176,7 @@ class JournalGuard:
         await run.settle()
         caller = starter.caller if starter is not None and starter.path == branch.path else None
         while isinstance(caller, asyncio.Task) and run.state_of(caller) is not State.IDLE:
-            if not self._version:
+            if not holds_misfits:
                 return
             if self._skipped_step(journal_key, gate) is None or time.monotonic() > until:
                 break
@@ -179,28 +184,38 @@ class JournalGuard:
         if (passed := self._skipped_step(journal_key, gate)) is None:
             return
         new, skipped = self._shown(journal_key), self._shown(passed)
-        reason = f"{new} would run, but {skipped} was recorded and was not asked for"
-        if self._version:
-            self._leased.hold_back(reason)
+        reason = Rule.NAMES.cited(
+            f"{new} would run, but {skipped} was recorded and was not asked for",
+            f"If {skipped} was renamed, its effect would repeat: restore the name. If a call was inserted, "
+            "moved or removed, raise version= and keep the old path under `if task.version`. If the code has "
+            "not changed, its path depends on a value that belongs in a step",
+        )
+        if holds_misfits:
+            self._hold_back(reason, f"{new} runs, even if {skipped} has done the same work")
         self.has_records = False
-        execution_id = self._leased.lease.claim.execution_id
         log.warning(
-            "%s: %s. The new call runs anyway; if the handler had version= set, the execution would be "
-            "held back",
-            execution_id,
+            "%s: %s. The new call runs anyway; in a strict app, or if the handler had version= set, the "
+            "execution would be held back",
+            self._leased.lease.claim.execution_id,
             reason,
         )
 
     def require_compensations(self, missing: Sequence[JournalKey]) -> None:
-        """Hold the execution back if a rollback has not reached all stored compensations.
-
-        This check applies only to handlers that have a version.
-        """
-        if self._version and (expected := self.expected(missing)):
-            self._leased.hold_back(
-                f"the rollback needs {self._shown(expected[0])}, a compensation that this version of the "
-                "code does not reach"
+        """Hold a strict or versioned handler's rollback back if it has not reached all compensations."""
+        if self._journal.holds_misfits and (expected := self.expected(missing)):
+            needed = self._shown(expected[0])
+            self._hold_back(
+                Rule.NAMES.cited(
+                    f"the rollback needs {needed}, a compensation that this version of the code does not "
+                    "reach",
+                    "Restore it under that name",
+                ),
+                f"the other compensations run, {needed} does not, and the run ends as rollback_failed",
             )
+
+    def _hold_back(self, reason: str, otherwise: str) -> NoReturn:
+        """Hold back code that does not fit. ``otherwise`` says what an ordinary app would do."""
+        self._leased.lease.hold_back(reason, if_waived="" if self._journal.version else otherwise)
 
     def expected(self, journal_keys: Collection[JournalKey]) -> list[JournalKey]:
         """Return those of the recorded keys that unchanged code must reach in this run."""
@@ -361,12 +376,6 @@ class JournalGuard:
                 for path, journal_key in _with_groups((entry.name, entry.ordinal), own_path):
                     recorded[path].append((journal_key, role if path == own_path else Role.STEP))
         return recorded
-
-    def _shown(self, journal_key: JournalKey) -> str:
-        name, ordinal = journal_key
-        stored = (entry.full_name for entry in self._entries if entry.name == name)
-        shown = roles.unescape(self._full_names.get(name) or next(stored, "") or name)
-        return f"{shown!r} (use {ordinal + 1})" if ordinal else repr(shown)
 
 
 def _path_of(entry: JournalEntry) -> str | None:

@@ -703,7 +703,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         execution.journal_generation = execution.replay_count
         if execution.forked_lock is not None:
             execution.forked_lock = replace(execution.forked_lock, revision=None, follows_state=False)
-        execution.child_count = 0
+        execution.child_count, execution.drift_count, execution.first_drift = 0, 0, None
         if execution.version:
             execution.set_version(0)
         execution.published_waitpoint_ids = ()

@@ -46,7 +46,15 @@ class Caption(msgspec.Struct, kw_only=True):
 
 
 def caption_of(story: Story, node: Node) -> Caption:
-    """Return the caption of a call, a branch or a fold."""
+    """Return the caption of a call, a branch or a fold, with a mark if it contains drift."""
+    caption = _plain_caption(story, node)
+    if story.drifted and (count := sum(item.key in story.drifted for item in node.items)):
+        caption.detail = _joined("drift" if count == 1 else f"drift in {count:,} calls", caption.detail)
+        caption.tone = "bad"
+    return caption
+
+
+def _plain_caption(story: Story, node: Node) -> Caption:
     if node.members:
         return _fold(story, node)
     segment = node.path[-1]

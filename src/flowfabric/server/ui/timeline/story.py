@@ -16,6 +16,7 @@ import msgspec
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core import indexes
+from flowfabric.core.drift import drifted_calls_in
 from flowfabric.core.order import Flag, decode_splice
 from flowfabric.core.records import (
     ChildGroup,
@@ -26,6 +27,7 @@ from flowfabric.core.records import (
     Waitpoint,
 )
 from flowfabric.core.roles import (
+    DRIFT_NAME,
     ORDER_PREFIX,
     Role,
     is_digest,
@@ -65,6 +67,7 @@ class Story:
         items: the facts about its calls, oldest first.
         cut_at: the time up to which journal entries are left out, or None if the journal is complete.
         cancelled: the times at which calls were found to be cancelled.
+        drifted: the calls whose drift has been reported.
     """
 
     def __init__(self, engine: Engine, execution: Execution, now: int) -> None:
@@ -73,6 +76,7 @@ class Story:
         self.attempts: list[Attempt] = []
         self.cut_at: int | None = None
         self.cancelled: dict[JournalKey, int] = {}
+        self.drifted: set[JournalKey] = set()
         self.step_costs: dict[str, dict[str, int]] = {}
         self.groups: dict[JournalKey, ChildGroup] = {}
         """The group that each loaded entry for children refers to."""
@@ -113,6 +117,12 @@ class Story:
         await self.load(
             self.items if is_short else [self.items[0], *long_names[-LOADED_MAX:], *self.items[-20:]]
         )
+        if execution.drift_count:
+            reports = [item for item in self.items if item.key[0] == DRIFT_NAME][-LOADED_MAX:]
+            await self.load(reports)
+            for item in reports:
+                if isinstance(item.source, JournalRecord):
+                    self.drifted.update(drifted_calls_in(item.source.value))
         self._place(long_names)
         self.items += await self._unjournalled()
         self.items.sort(key=lambda item: item.at)

@@ -1,0 +1,43 @@
+"""The events in which a worker reports calls that differ from their records.
+
+An event names its call, and has none of the call's values, which may be secret.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.core.events import Family
+from flowfabric.core.records import JournalRecord, journal_identity
+from flowfabric.core.roles import JournalKey, is_digest, unescape
+from flowfabric.core.rules.shared.transitions import publish
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.contracts.journal import ChangedCall, DriftedCall, RecordStepArgs
+    from flowfabric.core.records import Execution
+    from flowfabric.core.work import Work
+
+
+def report_calls(work: Work, execution: Execution, step: RecordStepArgs) -> None:
+    """Publish the reports that come with a new journal entry."""
+    if (changed := step.changed_call) is not None:
+        [(name, ordinal)] = _with_full_names(work, execution, [changed])
+        effect = "reused" if changed.is_reused else "ran_again"
+        publish(work, execution, Family.EXECUTION, "call_changed", call=name, ordinal=ordinal, effect=effect)
+    for name, ordinal in _with_full_names(work, execution, step.drifted_calls):
+        execution = work.edit(execution)
+        execution.drift_count += 1
+        execution.first_drift = execution.first_drift or (name, ordinal)
+        publish(work, execution, Family.EXECUTION, "drift", call=name, ordinal=ordinal)
+
+
+def _with_full_names(
+    work: Work, execution: Execution, calls: Sequence[ChangedCall | DriftedCall]
+) -> list[JournalKey]:
+    keys = [(call.name, call.ordinal) for call in calls]
+    execution_id, generation = execution.execution_id, execution.journal_generation
+    long = [journal_identity(execution_id, generation, *key) for key in keys if is_digest(key[0])]
+    names = {entry.name: entry.full_name for entry in work.read_all(JournalRecord, long) if entry}
+    return [(unescape(names.get(name) or name), ordinal) for name, ordinal in keys]
