@@ -240,6 +240,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """See ``JournalEntry.basis``."""
     drifted_calls: Annotated[tuple[DriftedCall, ...], Meta(max_length=DRIFTED_CALLS_MAX)] = ()
     """The calls to report in ``drift`` events, unless this entry is already recorded."""
+    doubtful_compensation: Text = ""
+    """The name to report in an event of this name, if a compensation has run after a cut task group."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

@@ -28,6 +28,8 @@ class RollbackInfo(Value):
 
     If so, the worker must claim each compensation with ``ClaimCompensationArgs`` before running it.
     """
+    is_trusted: bool = False
+    """Whether a replay with ``trust_journal`` has allowed the doubtful compensations to run."""
 
 
 class RollbackBegun(Outcome, tag="Begun"):

@@ -135,6 +135,7 @@ class Branch:
             no ``task`` parameter.
         cancel_scopes: the group members and step tries that enclose the branch, outermost first.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
+        group: the task group that has started the branch's asyncio task, if any.
         is_shared: whether the branch was started for other runs too; see ``services``.
         start: the frame that started the branch's asyncio task, and its coroutine, while ``services`` may
             need them.
@@ -162,6 +163,7 @@ class Branch:
         "exception",
         "framework",
         "gate",
+        "group",
         "is_cleaning_up",
         "is_in_step",
         "is_member",
@@ -187,6 +189,7 @@ class Branch:
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
         self.start: tuple[FrameType, object] | None = None
+        self.group: object = None
         self.exception: BaseException | None = None
         self.begun_at = next_tick()
         self.called_at = self.continued_at = 0

@@ -63,6 +63,7 @@ def note_start(
             return  # A callback has started it. The outer frames only run the event loop.
         host = _host_of(creator.f_locals.get("self")) if module in _GROUP_MODULES else None
         if host is not None:
+            branch.group = creator.f_locals["self"]
             branch.may_call = branch.run.has_task(host)  # The group awaits it, so it is no mere heartbeat.
             branch.is_shared |= not branch.may_call
         creator = creator.f_back

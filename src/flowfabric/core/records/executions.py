@@ -220,6 +220,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     left: int = 0
     """The number of compensations skipped because other executions share them."""
     is_finished: bool = False
+    is_trusted: bool = False
 
 
 class PastAttempt(Record):

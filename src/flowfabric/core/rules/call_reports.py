@@ -1,4 +1,4 @@
-"""The events in which a worker reports calls that differ from their records.
+"""The events in which a worker reports calls that differ from their records, or may be wrong.
 
 An event names its call, and has none of the call's values, which may be secret.
 """
@@ -26,6 +26,8 @@ def report_calls(work: Work, execution: Execution, step: RecordStepArgs) -> None
         [(name, ordinal)] = _with_full_names(work, execution, [changed])
         effect = "reused" if changed.is_reused else "ran_again"
         publish(work, execution, Family.EXECUTION, "call_changed", call=name, ordinal=ordinal, effect=effect)
+    if step.doubtful_compensation:
+        publish(work, execution, Family.EXECUTION, "doubtful_compensation", call=step.doubtful_compensation)
     for name, ordinal in _with_full_names(work, execution, step.drifted_calls):
         execution = work.edit(execution)
         execution.drift_count += 1

@@ -176,7 +176,7 @@ def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) 
         _end_waits(work, execution, step)
     if step.withdrawn_question is not None:
         _withdraw_question(work, execution, step.withdrawn_question)
-    if step.changed_call is not None or step.drifted_calls:
+    if step.changed_call is not None or step.drifted_calls or step.doubtful_compensation:
         report_calls(work, execution, step)
 
 

@@ -196,6 +196,7 @@ def _correct(
         apply_submission(work, execution, submission, computes_quota_key=args.quota_key is None)
     if args.trust_journal:
         execution.trusted_revision = execution.input_revision
+        execution.rollback = execution.rollback and replace(execution.rollback, is_trusted=True)
     # The lock that the execution gets next must have the state of its journal only if that relies on it.
     use = execution.lock or execution.forked_lock
     if use is not None and (

@@ -60,6 +60,8 @@ def _describe(event: AnyEvent) -> tuple[str, str]:
             return "call changed", f"{call} ran again with other values"
         case HistoryEvent(name="drift", data={"call": call}):
             return "drift", f"{call} was given other arguments than it was recorded with"
+        case HistoryEvent(name="doubtful_compensation", data={"call": call}):
+            return "doubtful compensation", f"{call} ran, although the task group before it was cut short"
     assert not isinstance(event, LeaseEvent)
     details = (event.data.get(name) for name in ("actor", "reason"))
     detail = ": ".join(str(detail) for detail in details if detail)

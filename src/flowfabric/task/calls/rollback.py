@@ -21,12 +21,15 @@ import asyncio
 import dataclasses
 import functools
 import inspect
+import logging
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
+from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_5, CompensationState
 from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.reruns.branches import begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
     from flowfabric.task.journal.step_options import StepOptions
     from flowfabric.task.runtime import Runtime
 
+log = logging.getLogger("flowfabric.worker")
 
 RETRIES: Final = 10
 
@@ -82,6 +86,8 @@ async def on_rollback(
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
     digest = bound_digest(call, runtime.sources) if is_digested else b""
     async with journal.call(journal_key, is_optional=True) as journal_call:
+        if compensations.cut_groups is not None and compensations.cut_groups.precede(journal_call.branch):
+            compensations.doubtful[attachment_key(journal_key, Role.UNDO, 0)] = plain_text(name)
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
             if journal_key in compensations.inherited:
                 if await _is_unchanged(runtime, entry.fingerprint, digest, call):
@@ -180,17 +186,15 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     ):
         if journal_key in compensations.inherited or await _is_left_to_others(runtime, journal_key):
             continue
+        undo_key = attachment_key(journal_key, Role.UNDO, 0)
+        is_doubtful = undo_key in compensations.doubtful and undo_key not in journal.recorded
+        if is_doubtful and (refusal := _refusal_in_doubt(runtime, name)) is not None:
+            failed.append((name, refusal))
+            continue
         retried = options if options.states_retries else dataclasses.replace(options, retries=RETRIES)
         invoke = None if is_async else run_branch_in_thread
         try:
-            await run_step(
-                runtime,
-                attachment_key(journal_key, Role.UNDO, 0),
-                call,
-                retried,
-                invoke=invoke,
-                role=Role.UNDO,
-            )
+            await run_step(runtime, undo_key, call, retried, invoke=invoke, role=Role.UNDO)
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
     failed += await _errors_of_missing(runtime, missing, ending)
@@ -202,6 +206,20 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
         raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+
+
+def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:
+    """Return a strict app's error for a compensation that follows a cut task group, or else log a warning."""
+    journal, rollback = runtime.journal, runtime.claim.rollback
+    if rollback is None or rollback.is_trusted:
+        return None
+    problem = f"the compensation {name!r} follows a task group that was cut short, and may undo too much"
+    remedy = "Register each compensation in the task of its step"
+    if journal.is_strict:
+        remedy += ". If this one is right, replay the run with trust_journal, and otherwise undo by hand"
+        return LookupError(Rule.CLEANUP.cited(problem, remedy))
+    log.warning("%s: %s. It runs anyway", runtime.execution_id, Rule.CLEANUP.cited(problem, remedy))
+    return None
 
 
 async def _errors_of_missing(

@@ -22,6 +22,7 @@ from flowfabric.codec import Undecodable, Unencodable, require_result_type
 from flowfabric.contracts.check import check
 from flowfabric.contracts.journal import (
     FORMAT_4,
+    FORMAT_5,
     CompensationState,
     FailedTry,
     RecordStepArgs,
@@ -148,6 +149,9 @@ async def run_step(
             compensation=CompensationState.DONE if is_compensation else None,
             fingerprint=fingerprint,
             basis=fingerprint and basis,
+            doubtful_compensation=journal.compensations.doubtful.get(journal_key, "")
+            if is_compensation and journal.claim.journal_format >= FORMAT_5
+            else "",
             given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
         )
         if journal.leased.lease.phase is Phase.HANDING_OVER:

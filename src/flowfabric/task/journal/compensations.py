@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from flowfabric.contracts.journal import FORMAT_4, CompensationState
 from flowfabric.core.roles import JournalKey
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import CancelScope, Member, current_cancel_scopes
+from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
+from flowfabric.reruns.cut_groups import CutGroups
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -42,6 +43,8 @@ class Compensations:
         after_finished_step: the paths of the branches whose last call was a step that was recorded during a
             hand-over. They may still register its compensation.
         is_caught_up: whether this run has begun a step or another call that a re-run must repeat.
+        cut_groups: the task groups that a stop has cut short. None outside a rollback.
+        doubtful: the names of the compensations that follow such a group, by the keys of their ``UNDO``.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
@@ -63,6 +66,8 @@ class Compensations:
         self.found: dict[JournalKey, Compensation] = {}
         self.unstored: dict[JournalKey, Compensation] = {}
         self.after_finished_step: set[str] = set()
+        self.cut_groups = CutGroups() if is_rollback else None
+        self.doubtful: dict[JournalKey, str] = {}
         self.replay = Member("rollback", 0) if is_rollback else None
         self.undoing = CancelScope() if is_rollback else None
 
@@ -75,6 +80,11 @@ class Compensations:
     def has_unreached(self) -> bool:
         """Whether there are any. The sizes answer this at once while a re-run is on its way to them."""
         return len(self.registered) > len(self.found) or bool(self.unreached)
+
+    def note_cancelled_call(self, branch: Branch) -> None:
+        """Take note of a call that a stop has cancelled, for the compensations that follow it."""
+        if self.cut_groups is not None:
+            self.cut_groups.note_cancelled_call(branch)
 
     def replaying(self) -> Member | None:
         """Return the cancel scope in which a rollback is re-running the handler.

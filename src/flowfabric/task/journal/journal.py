@@ -532,6 +532,7 @@ class JournalCall(Call):
         finally:
             if isinstance(self.error, asyncio.CancelledError) and not self.is_cancel_requested:
                 self.branch.note_cancelled_call()
+                journal.compensations.note_cancelled_call(self.branch)
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
             if self.is_journalled:
                 journal.run.leave_step(self.task)
