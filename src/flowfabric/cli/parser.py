@@ -162,6 +162,7 @@ def _running_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "check", summary, "check:check", writes=False)
     verb.add("APP", _APP)
     verb.add("--kind KIND", "only runs of this kind")
+    verb.add("--strict", "judge the app as a strict one, so that drift fails the check too")
 
     summary = "submit a run, and optionally wait for its result"
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)

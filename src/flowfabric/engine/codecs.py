@@ -13,6 +13,7 @@ stay as they are too. An outage while a client encodes is ``CodecUnavailable`` a
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import inspect
 import logging
@@ -151,6 +152,7 @@ class Codecs:
         self.offload = next((one for one in codecs if isinstance(one, Offload)), None)
         self._digesting = next((one.name for one in codecs if getattr(one, "digest", None)), None)
         self.hides = self._digesting is not None
+        self.is_read_only = False
         self._fingerprint_key = b""
         self.workers: set[str] = set()
         self._threads = {name: ThreadPool(f"flowfabric-codec {name}", THREADS_MAX) for name in self._codecs}
@@ -159,11 +161,17 @@ class Codecs:
         """Return an entry point that applies the codecs around ``inner``."""
         return _Coding(inner, self)
 
+    def read_only(self) -> Codecs:
+        """Return a copy that decodes and computes digests, but encodes nothing and so writes no blob."""
+        twin = copy.copy(self)
+        twin.workers, twin.is_read_only = set(), True
+        return twin
+
     async def encode(
         self, data: bytes, encoding: str | None, *, is_compared: bool = False, items: int | None = None
     ) -> tuple[bytes, str | None]:
         """Return a payload to store, with its encoding. With ``is_compared``, it includes a digest."""
-        if coded_header(data, encoding) is not None:
+        if self.is_read_only or coded_header(data, encoding) is not None:
             return data, encoding
         body, names = data, []
         for name, codec in self._codecs.items():

@@ -1,6 +1,6 @@
 """Dry runs, which re-run a handler from an execution's journal and stop before it does anything new.
 
-A dry run uses the normal runner with an engine that serves reads and never completes a write. The handler's
+A dry run uses the normal runner with an engine that serves reads and never stores a write. The handler's
 lease always appears to have expired, so each new step first tries to renew the lease. That write never
 completes, so the step's function is never called.
 """
@@ -18,9 +18,19 @@ from flowfabric.contracts.executions import (
     HoldBackExecutionArgs,
     UpdateProgressArgs,
 )
-from flowfabric.contracts.journal import JournalPage, ReadJournalArgs
+from flowfabric.contracts.journal import (
+    JournalEntry,
+    JournalKind,
+    JournalPage,
+    ReadJournalArgs,
+    RecordStepArgs,
+    StepRecorded,
+)
 from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
+from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.streams import AppendFrameArgs
+from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.roles import Role
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
 from flowfabric.reruns.awaits import Join
@@ -47,6 +57,8 @@ PATIENCE_S: Final = 30.0
 GRACE_S: Final = 1.0
 """How long a dry run lets a handler's remaining branches continue after one branch has been stopped."""
 POLL_S: Final = 0.005
+_DISCARDED: Final = (Role.COMPENSATION, Role.DRIFT, Role.ORDER, Role.DECODED, Role.STATE_COPY)
+"""The entries whose writes seem to succeed, because recorded steps may follow them."""
 _MASKED: Final = "the server has masked secrets in its {}; use a token with the role worker or operator"
 
 
@@ -69,10 +81,13 @@ async def dry_run(
     *,
     dependencies: Sequence[Dependency] = (),
     carried: CarriedVariables | None = None,
+    release: str = "",
+    strict: bool = False,
 ) -> Finding | None:
     """Check whether these handlers can continue an execution. Return the problem, or None if they can.
 
-    ``handlers`` must include a handler for the execution's kind.
+    ``handlers`` must include a handler for the execution's kind. Code that does not fit the journal is a
+    problem in any app, and drift is one if ``strict`` is true and ``release`` has recorded the call.
 
     Raises:
         ExecutionNotFound: there is no such execution.
@@ -110,7 +125,9 @@ async def dry_run(
         namespace,
         Outage(),
         instance_id="check",
-        release="",
+        release=release,
+        strict=strict,
+        holds_misfits=True,
         dependencies=dependencies,
         carried=carried,
     )
@@ -140,6 +157,9 @@ class _ExpiredLease(Lease):
     def may_have_expired(self) -> bool:
         return True
 
+    def storable(self, reason: str, cause: BaseException | None) -> str:
+        return reason  # It is only printed.
+
 
 class _ReadOnlyEngine:
     """A stand-in for the engine during a dry run, which serves reads and blocks writes.
@@ -151,7 +171,8 @@ class _ReadOnlyEngine:
 
     def __init__(self, engine: AnyEngine, journal: JournalPage) -> None:
         self.notifier = engine.notifier
-        self.codecs = None  # Encoding may write blobs. The engine decodes what the dry run reads.
+        self.fault_log = engine.fault_log
+        self.codecs = None if engine.codecs is None else engine.codecs.read_only()
         self.finding: Finding | None = None
         self.stopped_in: BranchingRun | None = None
         self._engine = engine
@@ -170,8 +191,24 @@ class _ReadOnlyEngine:
                 self.finding = Finding(command.reason, held_back=True)
             case FailExecutionArgs():
                 self.finding = Finding(f"the handler raised {command.failure_reason}", held_back=False)
-            case CompleteExecutionArgs() | AppendFrameArgs() | UpdateProgressArgs():
+            case (
+                CompleteExecutionArgs()
+                | AppendFrameArgs()
+                | UpdateProgressArgs()
+                | WriteNotesArgs()
+                | WriteTagsArgs()
+            ):
                 pass
+            case RecordStepArgs() if command.role in _DISCARDED:
+                entry = JournalEntry(
+                    name=command.name,
+                    ordinal=command.ordinal,
+                    value=command.value,
+                    role=command.role,
+                    kind=JournalKind.STEP,
+                    recorded_at=0,
+                )
+                return StepRecorded(entry=entry)
             case _ if type(command).__name__.startswith(READS):
                 return await self._engine.execute(command, **options)
             case _:

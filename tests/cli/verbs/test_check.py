@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from flowfabric import FlowFabric, Task
+from flowfabric.codec import Encrypt
 
 
 def app_with(step, url):
@@ -21,6 +22,15 @@ def app_with(step, url):
     return app
 
 
+async def begin(ff):
+    async with ff, ff.worker(), asyncio.timeout(60):
+        run = await ff.submit("order")
+        async for event in ff.subscribe("lease", after="start"):
+            if event.change == "released":
+                break
+        return run.execution_id
+
+
 @pytest.fixture
 def waiting(shell, monkeypatch):
     """The id of an order that was charged. The module ``releases`` has apps to check it with."""
@@ -29,14 +39,6 @@ def waiting(shell, monkeypatch):
         for name, step in {"same": "charge", "renamed": "bill", "broken": None}.items()
     }
     monkeypatch.setitem(sys.modules, "releases", SimpleNamespace(**apps))
-
-    async def begin(ff):
-        async with ff, ff.worker(), asyncio.timeout(60):
-            run = await ff.submit("order")
-            async for event in ff.subscribe("lease", after="start"):
-                if event.change == "released":
-                    break
-            return run.execution_id
 
     return asyncio.run(begin(apps["same"]))
 
@@ -56,3 +58,59 @@ def test_executions_that_cannot_be_checked_are_named(shell, waiting):
     assert shell.run("check", "releases:broken") == (0, "")
     assert f"not checked: {waiting}" in shell.err
     assert "not checked: 1 of kind 'other'" in shell.err
+
+
+INSERTED = {
+    "nothing": lambda _: asyncio.sleep(0),
+    "a note": lambda task: task.note(stage="new"),
+    "tags": lambda task: task.set_tags({"stage": "new"}),
+    "a compensation": lambda task: task.on_rollback("undo", int),
+    "a reading of the clock": lambda task: task.now(),
+}
+
+
+@pytest.fixture(params=[None, Encrypt({"k": bytes(range(32))})], ids=["plain", "encrypted"])
+def check(shell, monkeypatch, request):
+    """Begin a run of a handler without a version, and return a function that checks it with another body."""
+
+    def app_of(body, **options):
+        app = FlowFabric(shell.url, codec=request.param, **options)
+
+        @app.handler
+        async def order(task: Task) -> None:
+            await body(task)
+            await task.sleep(3_600)
+
+        return app
+
+    def check(body, *flags, **options):
+        monkeypatch.setitem(sys.modules, "release", SimpleNamespace(ff=app_of(body, **options)))
+        return shell.run("check", "release:ff", *flags)
+
+    asyncio.run(begin(app_of(lambda task: task.step("charge", str, 100))))
+    return check
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inserted", INSERTED)
+def test_a_renamed_step_fails_the_check_without_a_version(check, inserted):
+    async def body(task):
+        await INSERTED[inserted](task)
+        await task.step(name, charges.append, 100)
+
+    charges, name = [], "pay"
+    code, printed = check(body)
+    assert code == 1
+    assert all(word in printed for word in ("'pay'", "'charge' was renamed", "inserted", "version="))
+    name = "charge"
+    assert (check(body), charges) == ((0, ""), [])
+
+
+@pytest.mark.slow
+def test_drift_fails_only_a_strict_check(check):
+    def body(task):
+        return task.step("charge", str, 101)
+
+    assert check(body) == (0, "")
+    for code, printed in (check(body, "--strict"), check(body, strict=True)):
+        assert (code, "drift: unchanged code gives 'charge'" in printed) == (1, True)

@@ -1,7 +1,6 @@
 """The ``check`` subcommand, which finds unfinished executions whose journals do not match an app's code.
 
-A worker running that code could not resume those executions, so they would wait until compatible code is
-deployed.
+A worker with that code would hold them back or, in an ordinary app without versions, repeat their steps.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.dry_run import Finding, dry_run
+from flowfabric.worker.release import release_of
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -46,7 +46,7 @@ def check(arguments: Namespace) -> int:
 async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
     checked = held_back = unchecked = 0
     other_kinds: Counter[str] = Counter()
-    permits = asyncio.Semaphore(CONCURRENCY)
+    permits, release = asyncio.Semaphore(CONCURRENCY), release_of(app.handlers)
 
     async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
         try:
@@ -58,6 +58,8 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
                     row.execution_id,
                     dependencies=app._dependencies,  # noqa: SLF001
                     carried=app._carried,  # noqa: SLF001
+                    release=release,
+                    strict=arguments.strict or app._strict,  # noqa: SLF001
                 )
         except ExecutionNotFound:  # The execution was deleted after it was listed.
             return None
@@ -85,7 +87,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
             checked += len(rows)
     for kind, count in sorted(other_kinds.items()):
         print_note(f"not checked: {count} of kind {kind!r}, for which this app has no handler")
-    print_note(f"{checked - unchecked} open executions checked, {held_back} would be held back")
+    print_note(f"{checked - unchecked} open executions checked, {held_back} would be held back or go wrong")
     return REFUSED if held_back else OK
 
 
