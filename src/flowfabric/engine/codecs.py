@@ -257,7 +257,9 @@ class Codecs:
         # The worker has keyed a compensation's fingerprint.
         if self.hides and getattr(given, "fingerprint", None) and not getattr(given, "compensation", None):
             await self.load_fingerprint_key()
-            given = replace(given, fingerprint=self.stored_fingerprint(given.fingerprint))
+            # Fingerprints under different keys cannot be compared, so their bases must differ too.
+            fingerprint, basis = map(self.stored_fingerprint, (given.fingerprint, given.basis))
+            given = replace(given, fingerprint=fingerprint, basis=basis)
         if self.hides and type(command) is SuspendBranchesArgs:
             given = replace(given, waits=tuple(map(_without_reason, given.waits)))
         elif self.hides:

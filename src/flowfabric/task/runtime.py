@@ -154,8 +154,7 @@ class Runtime:
         if claim.journal_format < FORMAT_5:
             return 0
         facts = self.journal.release, claim.execution_id, claim.input_revision, claim.state_revision
-        # Fingerprints under another key cannot be compared, so the basis changes with the key.
-        return self.leased.stored_fingerprint(digest_of("basis", facts))
+        return digest_of("basis", facts)
 
     def basis_in(self, branch: Branch) -> int:
         """Return the basis of a call's arguments (see ``matching.drift``), or 0 if they may vary."""

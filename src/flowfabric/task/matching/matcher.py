@@ -111,15 +111,16 @@ class Matcher:
             recorded = 0 if entry is None else entry.fingerprint
             if reason := self.guard.compare(journal_key, recorded, fingerprint, arguments, digest):
                 self._refuse_misdelivery(reason)
-            if recorded not in (0, fingerprint) and entry is not None and entry.basis == basis != 0:
-                self._note_drift(journal_key, recorded, fingerprint)
+            if basis and entry is not None and recorded not in (0, fingerprint):
+                self._note_drift(entry, fingerprint, basis)
         if entry is not None and self.correction is not None:
             self.correction.compare(journal_key, fingerprint)
 
-    def _note_drift(self, journal_key: JournalKey, recorded: int, fingerprint: int) -> None:
+    def _note_drift(self, entry: JournalEntry, fingerprint: int, basis: int) -> None:
         """Add a call to ``drift`` if its arguments differ. A retry has its own rule for leftovers."""
-        is_leftover = journal_key[1] in self.guard.leftovers.get(journal_key[0], ())
-        if not is_leftover and recorded != self._journal.leased.stored_fingerprint(fingerprint):
+        stored, journal_key = self._journal.leased.stored_fingerprint, (entry.name, entry.ordinal)
+        is_leftover = entry.ordinal in self.guard.leftovers.get(entry.name, ())
+        if entry.fingerprint != stored(fingerprint) and entry.basis == stored(basis) and not is_leftover:
             self.drift = self.drift or Drift(self._journal, journal_key)
             self.drift.add(journal_key)
 
