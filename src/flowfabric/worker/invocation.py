@@ -68,6 +68,7 @@ class WorkerContext(NamedTuple):
     log_policy: LogPolicy
     is_strict: bool
     holds_misfits: bool
+    reruns_at_end: bool = False
     broken_hooks: tuple[str, ...] = ()
 
 
@@ -249,7 +250,7 @@ class Invocation:
             # A re-run does not repeat the calls of asyncio tasks that outlive the handler.
             run.run_calls = None
         if runtime.has("journal"):
-            await runtime.journal.end_run()
+            await runtime.journal.end_run(stores_order=worker.reruns_at_end)
             self._unreached_steps = printable(runtime.matcher.unreached_steps())
             if runtime.has("state"):
                 self._new_state, self._state_set_after = runtime.state.new, runtime.state.set_after
@@ -289,7 +290,11 @@ class Invocation:
     async def _completion(self, value: Any) -> CompleteExecutionArgs:
         """Build the command that completes the execution with the handler's result and new state."""
         leased, claim = self.leased, self.leased.lease.claim
-        data, encoding = (None, None) if value is None else _encoded(claim, value, self.handler.result_type)
+        data, encoding = (
+            (None, None) if value is None else encoded_result(claim, value, self.handler.result_type)
+        )
+        if self._worker.reruns_at_end:
+            leased.lease.result = data
         if self._unreached_steps:
             log.warning(
                 "%s is completing without having reached these recorded steps: %s. Their effects are "
@@ -356,7 +361,7 @@ def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: b
     )
 
 
-def _encoded(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:
+def encoded_result(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:
     """Encode a result. One that does not match the return annotation is still stored, if it can be."""
     try:
         return encode_result(result, expected, claim.execution_id)

@@ -62,7 +62,7 @@ async def rehearse(
         rehearsal, and the next attempt rehearses instead.
     """
     real, lease = leased.lease, _RehearsalLease(leased.lease, rehearsal)
-    engine = _RehearsalEngine(leased.engine, leased.namespace, lease, outage)
+    engine = RehearsalEngine(leased.engine, leased.namespace, lease, outage)
     invocation = _RehearsedInvocation(
         worker, handler, engine, slot, rehearsal.journal_of(entries), rehearsal=rehearsal
     )
@@ -91,7 +91,7 @@ async def rehearse(
 
 
 class _RehearsalLease(Lease):
-    is_rehearsal = True
+    is_rehearsal = precedes_retry = True
 
     def __init__(self, real: Lease, rehearsal: Rehearsal) -> None:
         attempt = self._attempt = rehearsal.attempt
@@ -118,7 +118,9 @@ class _RehearsalLease(Lease):
         self.end_rehearsal()
 
 
-class _RehearsalEngine(LeasedEngine):
+class RehearsalEngine(LeasedEngine):
+    """An engine that only reads. A write ends the rehearsal."""
+
     mutes_logs = True
 
     async def execute(self, command: Command[R], *, is_finished_work: bool = False) -> R:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from flowfabric import errors
@@ -27,6 +28,7 @@ from flowfabric.task.leases.lease import Lease
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
+from flowfabric.worker.final_rerun import FinalReruns
 from flowfabric.worker.invocation import Invocation, WorkerContext, with_named_input
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
@@ -103,6 +105,7 @@ class Runner:
         self._carried = carried or CarriedVariables()
         self.cache = RunCache(cache_limits or CacheLimits())
         self._hooks: hooks.LoopHooks | None = None
+        self._final_reruns: FinalReruns | None = None
         self._engine = engine
         self._handlers = handlers
         self._namespace = namespace
@@ -122,6 +125,12 @@ class Runner:
             strict,
             holds_misfits,
         )
+
+    def rerun_at_end(self) -> FinalReruns:
+        """Make the app strict, and re-run each handler at its end; see ``final_rerun``."""
+        self._worker = self._worker._replace(is_strict=True, reruns_at_end=True)
+        self._final_reruns = FinalReruns(self._handlers, self._outage)
+        return self._final_reruns
 
     def _process_pool(self) -> ProcessPool:
         if self._pool is None:
@@ -204,7 +213,11 @@ class Runner:
         leased = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         current_guard.set(leased)
         try:
-            outcome = await self._outcome(lease, leased, slot)
+            if self._final_reruns is None:
+                outcome = await self._outcome(lease, leased, slot)
+            else:
+                run = partial(self._outcome, lease, leased, slot)
+                outcome = await self._final_reruns.judge(run, self._worker, leased, slot)
         except BaseException as error:  # noqa: BLE001 - no error of one run may stop the worker
             outcome = outcome_of(lease, error)
         finally:

@@ -20,7 +20,7 @@ async def now(runtime: Runtime) -> int:
     """Implement ``Task.now``."""
     async with runtime.journal.unjournalled("now") as call:
         now_ms: int = call.remembered(await runtime.journal.now())
-        if runtime.leased.lease.is_rehearsal and call.log is not None and call.log.failed_at:
+        if runtime.leased.lease.precedes_retry and call.log is not None and call.log.failed_at:
             return max(
                 now_ms + 1, runtime.journal.now_ms
             )  # After the failure, a retry reads the clock again.

@@ -425,17 +425,18 @@ class Journal(Entries):
                 with suppress(Interrupt):  # The store may have ended the attempt already.
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, (), lease.interrupted_at))
 
-    async def end_run(self) -> None:
+    async def end_run(self, *, stores_order: bool) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.
 
-        Once the handler returns, all of its failures are considered handled.
+        Once the handler returns, all of its failures are considered handled. ``stores_order`` also stores
+        the last events, which only a re-run of the finished handler needs.
         """
         if self.root_log.gate.code.branches:
             await self.run.deliver_cancellations(self.root_log.gate)
         if self.checks.drift is not None:
             with engine_code():
                 await self.checks.drift.report()
-        if self.root_log.has_cleanups:
+        if stores_order or self.root_log.has_cleanups:
             self.root.continued_at = next_tick()
             with engine_code():
                 await self.root_log.save()

@@ -10,7 +10,7 @@ then, so that any evidence which would stop an ordinary app too comes first.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import DRIFTED_CALLS_MAX, DriftedCall
 from flowfabric.core.contract import drift_message
@@ -20,11 +20,6 @@ from flowfabric.reruns.threads import uninterrupted
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.journal import Journal
-
-_IF_WAIVED: Final = (
-    "{} returns its recorded result and does not run with the new arguments, so an item of a loop may be "
-    "skipped and another repeated"
-)
 
 
 class Drift:
@@ -46,20 +41,28 @@ class Drift:
         if journal_key not in self._reported:
             self._unreported.append(journal_key)
 
+    @property
+    def reason(self) -> str:
+        """The reason for which a strict app holds the run back."""
+        return drift_message(self._first, self._count)
+
+    @property
+    def if_waived(self) -> str:
+        """What an ordinary app does instead."""
+        return (
+            f"{self._first} returns its recorded result and does not run with the new arguments, so an item "
+            "of a loop may be skipped and another repeated"
+        )
+
     async def report(self) -> None:
-        """Store the calls that no run has reported yet.
-
-        Raises:
-            HeldBackInterrupt: the handler is strict.
-        """
+        """Store the new calls, and hold a strict handler back."""
         if self._unreported:
-            await uninterrupted(self._store())
+            await uninterrupted(self.store())
         if self._journal.is_strict:
-            self._journal.leased.lease.hold_back(
-                drift_message(self._first, self._count), if_waived=_IF_WAIVED.format(self._first)
-            )
+            self._journal.leased.lease.hold_back(self.reason, if_waived=self.if_waived)
 
-    async def _store(self) -> None:
+    async def store(self) -> None:
+        """Store the calls that no run has reported yet, which publishes their events."""
         async with self._writing:
             while keys := self._unreported[:DRIFTED_CALLS_MAX]:
                 calls = tuple(DriftedCall(name=name, ordinal=ordinal) for name, ordinal in keys)

@@ -25,10 +25,12 @@ from flowfabric.client.runs import ENDED, Run
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.workers import DeregisterWorkerArgs, MarkWorkerDeadArgs
+from flowfabric.core.records import Execution, key_for
 from flowfabric.core.topics import execution_topic, flow_topic
 from flowfabric.engine.engine import CoreHandler, Engine
 from flowfabric.engine.event_loop import BaseEngine
 from flowfabric.engine.notifications.topics import claimable_topic
+from flowfabric.engine.operations.lists import load_records
 from flowfabric.reruns.interrupts import freeze_thread
 from flowfabric.stores.urls import store_for
 from flowfabric.task.process_setup import preparing
@@ -51,6 +53,7 @@ from flowfabric.worker.heartbeat import renew
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import Layer
+    from flowfabric.worker.final_rerun import FinalReruns
 
 # ruff: noqa: SLF001 - a simulation replaces an app's private parts: its store and its duties
 
@@ -88,13 +91,25 @@ class Stuck(AssertionError):
 
 @overload
 def simulate(
-    ff: FlowFabric, *, now: datetime | None = None, concurrency: int = 16, url: str = ..., **options: Any
+    ff: FlowFabric,
+    *,
+    now: datetime | None = None,
+    concurrency: int = 16,
+    url: str = ...,
+    strict: bool = False,
+    **options: Any,
 ) -> Simulation: ...
 
 
 @overload
 def simulate(
-    ff: sync.FlowFabric, *, now: datetime | None = None, concurrency: int = 16, url: str = ..., **options: Any
+    ff: sync.FlowFabric,
+    *,
+    now: datetime | None = None,
+    concurrency: int = 16,
+    url: str = ...,
+    strict: bool = False,
+    **options: Any,
 ) -> SyncSimulation: ...
 
 
@@ -104,6 +119,7 @@ def simulate(
     now: datetime | None = None,
     concurrency: int = 16,
     url: str = "memory://",
+    strict: bool = False,
     **options: Any,
 ) -> Simulation | SyncSimulation:
     """Run an app with an empty store, a worker and a virtual clock inside an ``async with`` block.
@@ -114,6 +130,8 @@ def simulate(
         concurrency: the maximum number of handlers that run at the same time.
         url: where to create the store. The simulation uses a new file, schema or key prefix there, and
             removes it afterwards.
+        strict: whether to judge the app as a strict one, and to re-run each handler once at its end. Waiting
+            for a run that has broken the contract then raises ``Stuck``.
         options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
             ``journal_cache_mb`` defaults to 0, so that every wait re-runs the handler.
 
@@ -123,8 +141,10 @@ def simulate(
         StoreUnusable: a store cannot be created at this URL.
     """
     if isinstance(ff, sync.FlowFabric):
-        return SyncSimulation(ff, Simulation(ff._app, now=now, concurrency=concurrency, url=url, **options))
-    return Simulation(ff, now=now, concurrency=concurrency, url=url, **options)
+        return SyncSimulation(
+            ff, Simulation(ff._app, now=now, concurrency=concurrency, url=url, strict=strict, **options)
+        )
+    return Simulation(ff, now=now, concurrency=concurrency, url=url, strict=strict, **options)
 
 
 @dataclass
@@ -147,12 +167,19 @@ class Simulation:
 
     engine: Engine
     url: str
+    _final_reruns: FinalReruns | None
     _staying: StayingHandlers
     _timers: Timers
     _worker: SimulatedWorker
 
     def __init__(
-        self, ff: FlowFabric, *, now: datetime | None = None, url: str = "memory://", **options: Any
+        self,
+        ff: FlowFabric,
+        *,
+        now: datetime | None = None,
+        url: str = "memory://",
+        strict: bool = False,
+        **options: Any,
     ) -> None:
         now = now or datetime.now(UTC).replace(microsecond=0)
         if now.utcoffset() is None:
@@ -162,7 +189,7 @@ class Simulation:
         self._app = ff
         self._apps: dict[FlowFabric, tuple[Engine, AnyEngine, AnyEngine]] = {}
         """The apps in the order of their first deployment, each with its engine and those of ``_connect``."""
-        self._options = options
+        self._options, self._is_strict = options, strict
         self._clock = ManualClock((now - _EPOCH) // timedelta(milliseconds=1))
         self._activity = Activity(self._refresh_handlers)
         self._exits = AsyncExitStack()
@@ -358,6 +385,7 @@ class Simulation:
             worker = app.worker(**defaults | self._options)
         finally:
             app._engines.simulated = self._app_engine
+        self._final_reruns = worker._runner.rerun_at_end() if self._is_strict else None
         self._kinds = set(app.handlers)
         self._worker = started = SimulatedWorker(worker, self._context.copy())
         self._staying = StayingHandlers(started)
@@ -579,19 +607,33 @@ class Simulation:
         span_ms = min(upcoming.values(), default=0) - self._clock.now_ms
         least = min(waited.values(), key=lambda wait: wait.jumps)
         is_long = least.jumps >= RECURRING_JUMPS_MAX or least.ms + span_ms > RECURRING_MS_MAX
-        if not upcoming or least.jumps >= JUMPS_MAX or (is_long and not await self._timers.has_one_off()):
+        broken = await self._broken_runs()
+        is_hopeless = (is_long or broken) and not await self._timers.has_one_off()
+        if not upcoming or least.jumps >= JUMPS_MAX or is_hopeless:
             recurring = (
                 f" The clock has jumped {least.jumps} times over {least.ms // DAY_MS} days, and the only "
                 f"timers left are: {', '.join(sorted(upcoming))}."
             )
             reasons = {topic: await self._why_stuck(topic) for topic in waited}
+            causes = [await self._why_stuck(execution_topic(one)) for one in broken[:5]]
             for waiter in waiters:
-                waiter.time_out(Stuck(reasons[waiter.topic] + (recurring if upcoming else "")))
+                reason = " ".join(dict.fromkeys([reasons[waiter.topic], *causes]))
+                waiter.time_out(Stuck(reason + (recurring if upcoming and not broken else "")))
             self._waited.clear()
             return
         for topic, wait in waited.items():
             self._waited[topic] = _WaitProgress(wait.ms + span_ms, wait.jumps + 1)
         await self._jump(min(upcoming.values()))
+
+    async def _broken_runs(self) -> list[str]:
+        """Return the ids of the runs that a strict simulation holds back, which no time will change."""
+        ids = self._final_reruns.held_back if self._final_reruns else []
+        runs = await load_records(self.engine.store, [key_for(Execution, one) for one in ids]) if ids else []
+        return [
+            run.execution_id
+            for run in runs
+            if isinstance(run, Execution) and run.held_back_count and not run.completed_at
+        ]
 
     async def _why_stuck(self, topic: str) -> str:
         identity = topic.partition("/")[2]
