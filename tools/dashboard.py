@@ -42,6 +42,7 @@ PANELS = (
         "short",
         {"{{state}}": f"sum by (state) ({_greatest('ff_executions', 'lane', 'state')})"},
     ),
+    Panel("Held-back runs by lane", "short", {"{{lane}}": _greatest("ff_held_back", "lane")}),
     Panel("Workers", "short", {"{{state}}": _greatest("ff_workers", "state")}),
     Panel(
         "Finished runs by kind",

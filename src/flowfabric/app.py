@@ -572,6 +572,7 @@ class FlowFabric(HandlerRegistry):
         version: int | None = None,
         lane: str | None = None,
         idempotency_key: str | None = None,
+        held_back: bool = False,
     ) -> Runs:
         """Select the runs that match all the given filters, to iterate over them or to act on them.
 
@@ -586,6 +587,7 @@ class FlowFabric(HandlerRegistry):
             version: the handler version with which the run started.
             lane: the lane that the run was submitted to.
             idempotency_key: the key that the run was submitted with, even if its ``key_window`` has ended.
+            held_back: if true, only runs that a worker could not continue. False is no condition.
 
         Raises:
             InvalidInput: the state is unknown, or ``since`` is a naive datetime.
@@ -600,6 +602,7 @@ class FlowFabric(HandlerRegistry):
             version=version,
             lane=lane,
             idempotency_key=idempotency_key,
+            held_back=held_back,
         )
         run_of = partial(self._submissions.run_of, self._engine_of_runs)
         return Runs(lambda: self.engine, self.namespace, selection, run_of)

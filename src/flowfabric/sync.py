@@ -342,6 +342,7 @@ class FlowFabric(HandlerRegistry):
         version: int | None = None,
         lane: str | None = None,
         idempotency_key: str | None = None,
+        held_back: bool = False,
     ) -> Runs:
         """Select the runs that match all the given filters; see ``flowfabric.FlowFabric.runs``."""
         selection = self._app.runs(
@@ -354,6 +355,7 @@ class FlowFabric(HandlerRegistry):
             version=version,
             lane=lane,
             idempotency_key=idempotency_key,
+            held_back=held_back,
         )
         return Runs(self._portal, selection)
 

@@ -10,6 +10,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from flowfabric.observability.gauges import GAUGES
 from tests.examples.terminal import PATIENCE_S, Terminal, eventually
 from tests.ports import free_port
 from tests.project.tree import ROOT
@@ -77,10 +78,12 @@ def test_a_failure_shows_in_the_series_that_the_alert_rules_read(terminal, worke
     groups = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())["groups"]
     rules = " ".join(rule["expr"] for group in groups for rule in group["rules"])
     selectors = re.findall(r'(ff_\w+)\{(\w+)=~"(.*?)"\}', rules)
-    assert len(selectors) == rules.count("ff_") > 0
+    [gauge] = re.findall(r"(ff_\w+)\[", rules)
+    assert len(selectors) == rules.count("ff_") - 1 > 0
     for name, label, values in selectors:
         for value in values.split("|"):
             assert scrape(terminal, WORKER_METRICS, name, kind="count_lines", **{label: value}), (name, value)
+    assert gauge in GAUGES
     assert scrape(terminal, SERVER_METRICS, "ff_store_up") == [1]
     eventually(lambda: scrape(terminal, SERVER_METRICS, "ff_workers", state="live") == [1])
 

@@ -778,6 +778,7 @@ def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     verb.add("--schedule NAME", "only runs submitted by this schedule")
     verb.add("--open", "only unfinished runs")
     verb.add("--retrying", "only runs that are being retried after a failed attempt")
+    verb.add("--held-back", "only runs that are held back, because a worker could not continue them")
 
 
 def _note(verb: Parser, text: str = _NOTE, default: str | None = "") -> None:

@@ -60,6 +60,8 @@ class StateCounts(Value):
     retrying: CappedCount
     """The number of executions being retried. They are also included in ``states``."""
     lanes: tuple[LaneCounts, ...] = ()
+    held_back: CappedCount = CappedCount(count=0)
+    """The number of held-back executions. They are also included in ``states``."""
 
 
 class CountStatesArgs(Command[StateCounts]):

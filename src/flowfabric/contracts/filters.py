@@ -61,6 +61,8 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     """The key that the execution was submitted with, even if the key is no longer in effect."""
     version: Amount | None = None
     """The handler version that the execution started with. 0 matches executions that have not started."""
+    held_back: bool = False
+    """If true, match only executions that a worker could not continue, and that wait for their next try."""
 
     @property
     def required_tags(self) -> dict[str, str]:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STORED: Final = frozenset({
-    "admission_summary", "blocking_detail", "error", "failure_reason", "failure_traceback", "message",
-    "progress_message", "reason", "reason_detail",
+    "admission_summary", "blocking_detail", "error", "failure_reason", "failure_traceback", "if_waived",
+    "message", "progress_message", "reason", "reason_detail",
 })  # fmt: skip
 """The names of the fields that hold diagnostic text in commands."""
 SHOWN: Final = STORED | {

@@ -52,6 +52,7 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
         and (criteria.state is None or criteria.state == public_state(execution))
         and not (criteria.open and is_terminal(execution))
         and (not criteria.retrying or is_retrying(execution))
+        and (not criteria.held_back or execution.hold_back is not None)
         and (not (tags := criteria.required_tags) or _has_tags(execution, tags))
         and (criteria.since is None or ended_or_created_at(execution) >= int(criteria.since))
         and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))

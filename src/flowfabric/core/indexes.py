@@ -154,6 +154,8 @@ TAGGED: Final = "tagged"
 """The index of executions by submission time, with a scope per search term, such as a tag or a key."""
 KINDS: Final = "kinds"
 """The index of executions by submission time, with a scope per kind."""
+HELD_BACK: Final = "held_back"
+"""The index of held-back executions by submission time, with a scope per lane."""
 BULKS: Final = "bulks"
 DUE_BULK: Final = "due_bulk"
 TALLIES: Final = "tallies"
@@ -249,6 +251,7 @@ NAMES: Final = PRIMARY | {
     REASONS,
     TAGGED,
     KINDS,
+    HELD_BACK,
     BULKS,
     DUE_BULK,
     TALLIES,
@@ -486,6 +489,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         rows |= _blocked_rows(execution, lane) if execution.blockers else {eligible_row(execution)}
         if execution.quota_key and (queued := quota_queue_row(execution)):
             rows.add(queued)
+        if execution.hold_back is not None:
+            rows.add((HELD_BACK, lane, execution.created_at, member))
     if timers := timers_of(execution):
         rows.add((DUE_EXECUTION, "", min(timers)[0], member))
     return rows if execution.policy is None and execution.lock is None else rows | _attached_rows(execution)

@@ -155,6 +155,8 @@ def _legal_situation(records: ExecutionRecords) -> Iterator[str]:
         yield f"no legal state has the phase {execution.phase} and the outcome {execution.outcome}"
     if execution.blockers and execution.phase is not LifecyclePhase.RUNNABLE:
         yield f"the execution is blocked although it is {execution.phase}"
+    if execution.hold_back is not None and execution.phase is not LifecyclePhase.RUNNABLE:
+        yield f"the execution is held back although it is {execution.phase}"
     kinds = [blocker.kind for blocker in execution.blockers]
     if len(set(kinds)) < len(kinds):
         yield "the execution has two blockers of the same kind"

@@ -34,6 +34,7 @@ FIELDS_OF_CONDITION: Final = {
     "changed_after": "last_transition_at",
     "open": "phase",
     "retrying": _RETRYING,
+    "held_back": "hold_back",
     "flow_id": "flow_id",
     "parent_id": "parent",
     "schedule": "tags overlap",

@@ -61,6 +61,8 @@ _MEANINGS: Final = {
     "ff_queue_depth{lane}": "Executions that are waiting for a worker and can be claimed now.",
     "ff_executions{lane,state}": "Unfinished executions by state: eligible, delayed, blocked, active or "
     "suspended. An active execution whose lease has expired also counts as eligible.",
+    "ff_held_back{lane}": "Executions that a worker could not continue, and that wait for their next try. "
+    "They also count as blocked or eligible.",
     "ff_workers{state}": "Registered workers by state: live, or silent if their heartbeat is overdue.",
     "ff_cancel_backlog_depth": "Members of cancelled flows that have not been cancelled yet.",
     "ff_message_backlog_depth": "Outbox messages that have not been delivered to other partitions yet.",
@@ -158,7 +160,13 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     """
     now = await engine.store.now()
     counts = Counts(engine.store, lanes)
+    # Count these first, so that long queues cannot use up the limit on rows and silence the alert.
+    held_back = await counts.held_back()
     samples = [sample for state, index in STATES.items() for sample in await counts.by_lane(state, index)]
+    samples += [
+        Sample("ff_held_back", {"lane": lane}, count)
+        for lane, count in (dict.fromkeys(lanes.known, 0) | held_back).items()
+    ]
     live = await engine.store.read_index(indexes.DUE_WORKER, "", after=(now, LAST), limit=WORKERS_MAX)
     silent = await engine.store.read_index(indexes.DUE_WORKER, "", upto=now, limit=WORKERS_MAX)
     samples.append(Sample("ff_workers", {"state": "live"}, len(live)))
@@ -201,8 +209,7 @@ class Counts:
 
         Eligible executions are also the queue depth, unless their lane is paused or disabled.
         """
-        scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
-        self.complete = self.complete and len(scopes) < SCOPES_MAX
+        scopes = await self._scopes(index)
         # Start every known lane at zero, so that the gauge of a lane that has become empty does not
         # disappear.
         totals = dict.fromkeys(self._lanes.known, 0)
@@ -219,6 +226,19 @@ class Counts:
         if index == indexes.ELIGIBLE:
             samples += [Sample("ff_queue_depth", {"lane": lane}, count) for lane, count in depths.items()]
         return samples
+
+    async def held_back(self) -> dict[str, int]:
+        """Count the held-back executions by lane, summed over all namespaces."""
+        totals: dict[str, int] = {}
+        for scope in await self._scopes(indexes.HELD_BACK):
+            lane = self._lanes.of(scope.split(SEPARATOR)[1])
+            totals[lane] = totals.get(lane, 0) + await self.of(indexes.HELD_BACK, scope)
+        return totals
+
+    async def _scopes(self, index: str) -> list[str]:
+        scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
+        self.complete = self.complete and len(scopes) < SCOPES_MAX
+        return scopes
 
 
 async def _stopped_lanes(store: Store, scopes: Iterable[str]) -> set[tuple[str, str]]:

@@ -44,6 +44,7 @@ CONDITIONS = {
     "changed_after": [1],
     "open": [True],
     "retrying": [True],
+    "held_back": [True],
     "flow_id": [OTHER_ID[-36:]],
     "parent_id": [OTHER_ID],
     "schedule": ["nightly"],

@@ -72,6 +72,7 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
         idempotency_key=arguments.key,
         open=arguments.open,
         retrying=arguments.retrying,
+        held_back=arguments.held_back,
     )
     return selection if arguments.state is None else replace(selection, **state_condition(arguments.state))
 
@@ -91,4 +92,9 @@ def shown_filter(selection: ExecutionFilter) -> str:
         ("--schedule", selection.schedule),
     ]
     words = [word for flag, value in options if value is not None for word in (flag, str(value))]
-    return shlex.join(words + ["--open"] * selection.open + ["--retrying"] * selection.retrying)
+    switches = {
+        "--open": selection.open,
+        "--retrying": selection.retrying,
+        "--held-back": selection.held_back,
+    }
+    return shlex.join(words + [flag for flag, is_set in switches.items() if is_set])

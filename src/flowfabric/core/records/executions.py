@@ -43,6 +43,14 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """
 
 
+class HoldBack(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """A worker's report that it could not continue an execution."""
+
+    reason: str
+    if_waived: str = ""
+    """What an ordinary app would do next. Empty unless only strictness holds the execution back."""
+
+
 class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """The right of one worker to run an attempt, until ``expires_at``."""
 
@@ -488,6 +496,11 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether the execution reached the front of its queue but its budget or quota had no headroom.
 
     The next claim clears this flag.
+    """
+    hold_back: HoldBack | None = None
+    """Why the execution is held back, until it is claimed, remedied or stopped.
+
+    It outlasts the blocker, which ends as soon as the next try is due.
     """
     held_back_count: int = 0
     """How many times in a row the execution was held back because a worker's code could not continue it.

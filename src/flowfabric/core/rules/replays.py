@@ -137,6 +137,7 @@ def _continue(
     execution = work.edit(execution)
     _correct(work, execution, args, submission)
     remove_blocker(execution, BlockerKind.ROUTE)
+    execution.hold_back = None
     mark_transition(work, execution)
     trusts_journal = 1 if args.trust_journal else None
     log_action(work, "input_replaced", execution=execution, reason=args.reason, trusts_journal=trusts_journal)

@@ -134,12 +134,19 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
         states=await _by_state(search, criteria, args.rows_max),
         retrying=await _capped_count(search, replace(criteria, retrying=True), args.rows_max),
         lanes=tuple(lanes),
+        held_back=await _capped_count(search, replace(criteria, held_back=True), args.rows_max),
     )
 
 
 async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) -> dict[str, CappedCount]:
     counts = {str(state): CappedCount(count=0) for state in PublicState}
-    if criteria.required_tags or criteria.flow_id or criteria.parent_id or criteria.reason:
+    if (
+        criteria.required_tags
+        or criteria.flow_id
+        or criteria.parent_id
+        or criteria.reason
+        or criteria.held_back
+    ):
         # These filters usually match few executions, so one search gives the counts of all states.
         scan = await search.scan(criteria, None, rows_max)
         if scan.next_cursor is None:

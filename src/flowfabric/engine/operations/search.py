@@ -370,6 +370,8 @@ class Search:
             return Plan(self.everywhere(indexes.TAGGED, term), order=BY_SUBMISSION)
         if criteria.flow_id is not None:
             return Plan([], is_queue=True)
+        if criteria.held_back:
+            return await self._plan_held_back(criteria)
         if criteria.parent_id is not None and criteria.state in FAILED_STATES and await self._has_kinds():
             return Plan(self.everywhere(indexes.TAGGED, filters.failed_child_term(criteria.parent_id)))
         if criteria.parent_id is not None:
@@ -397,6 +399,17 @@ class Search:
             plans.insert(0 if is_rare else len(plans), by_state)
         sizes = [await self._size_of(plan) for plan in plans]
         return plans[sizes.index(min(sizes))]
+
+    async def _plan_held_back(self, criteria: ExecutionFilter) -> Plan:
+        scopes = []
+        if criteria.state is None or criteria.state in INDEXES_OF_STATE:
+            scopes = [
+                (indexes.HELD_BACK, scope)
+                for scope in await lists.index_scopes_in(self.engine, indexes.HELD_BACK, self.namespace)
+                if criteria.lane in (None, scope.split(SEPARATOR)[1])
+            ]
+        since = None if criteria.since is None else int(criteria.since)
+        return Plan(scopes, ("held_back", "lane", "open", "since"), since, order=BY_SUBMISSION)
 
     async def _plan_by_kind(self, criteria: ExecutionFilter, by_state: Plan | None) -> Plan | None:
         """Return the plan that reads the index of the filter's kind, unless ``by_state`` is better."""
@@ -610,7 +623,8 @@ async def summarize(
             ExecutionSummary,
             execution,
             public_state=public_state(execution),
-            blocking_detail=blocking_detail(execution),
+            blocking_detail=blocking_detail(execution)
+            or (execution.hold_back.reason if execution.hold_back else ""),
             changed_at=execution.last_transition_at,
             started_at=execution.first_claimed_at,
             ended_at=execution.completed_at,

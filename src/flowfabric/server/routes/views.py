@@ -87,6 +87,7 @@ _DESCRIPTIONS: Final = {
     "limit": "maximum number of rows",
     "since": "a duration before now, such as 6h, a date (UTC), an ISO 8601 time, or milliseconds since 1970",
     "changed_after": "like since, but applied to the latest state change",
+    "held_back": "if true, only runs that a worker could not continue",
     "reason": "a substring of the reason",
     "families": "comma-separated event families",
 }

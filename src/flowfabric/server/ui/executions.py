@@ -35,6 +35,7 @@ FILTERS: Final = (
     "version",
     "schedule",
     "open",
+    "held_back",
     "idempotency_key",
     "parent",
 )
@@ -58,6 +59,8 @@ def filter_query(request: PageRequest) -> dict[str, Any]:
     if "state" in query:
         state = str(parse_state(query.pop("state")))
         query = ({"open": "true"} if state == "open" else {"state": state}) | query
+    if query.get("held_back", "").lower() in ("false", "0"):
+        del query["held_back"]  # It is no condition, so the page must not show it as one.
     return query
 
 
@@ -105,6 +108,7 @@ async def executions(request: PageRequest) -> Context:
         "state": state,
         "listed": listed,
         "counts": {name: counts[name] for name in ("", *STATES)},
+        "held_back": counted.held_back,
         "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
         "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
     }

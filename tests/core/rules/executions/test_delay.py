@@ -88,7 +88,7 @@ class TestHoldBack:
         assert (outcome.public_state, outcome.retry_at) == (PublicState.WAITING, START_MS + 1_000)
         assert book.vector(execution_id)[2:4] == ("blocked_by_route", "waiting_for_capable_worker")
         assert blocking_detail(book.execution(execution_id)) == "another type"
-        assert book.indexes(execution_id) == {"created", "blocked", "due_execution"}
+        assert book.indexes(execution_id) == {"created", "blocked", "due_execution", "held_back"}
         with book.unchanged():
             assert book.run(requests.hold_back(execution_id, fence)) == outcome
         book.advance(1_000)

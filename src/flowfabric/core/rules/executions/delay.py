@@ -27,7 +27,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import RecordSleepArgs
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import RetryHeldBackArgs, Settled
-from flowfabric.core.records import Blocker, Execution
+from flowfabric.core.records import Blocker, Execution, HoldBack
 from flowfabric.core.registry import rule
 from flowfabric.core.roles import Role
 from flowfabric.core.rules.executions.read import find_execution
@@ -125,6 +125,7 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
         until_ms=retry_at,
     )
     yield_lease(work, execution, HELD_BACK, blocker)
+    execution.hold_back = HoldBack(reason=args.reason, if_waived=args.if_waived)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
     execution.has_unfit_input = args.reason.startswith((INPUT_MISFIT, JOURNAL_MISFIT))
     if not args.has_begun:

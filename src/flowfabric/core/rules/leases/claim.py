@@ -411,7 +411,7 @@ def _grant_lease(work: Work, execution: Execution, claimant: Claimant) -> Lease:
     execution.phase = LifecyclePhase.ACTIVE
     execution.blockers = ()
     execution.continuation = Continuation.NONE
-    execution.grant = None
+    execution.grant = execution.hold_back = None
     execution.lacks_headroom = False
     clear_wake_conditions(execution)
     if attempt.timeout_ms is not None and execution.rollback is None:

@@ -138,6 +138,7 @@ def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
         else:
             interrupt_attempt(work, execution, ROLLBACK)
     execution.blockers = ()
+    execution.hold_back = None
     execution.grant = execution.suspension_id = execution.waitpoint_id = None
     clear_wake_conditions(execution)
     make_runnable(work, execution, CHILDREN_FIRST if has_compensating_children(work, execution) else None)

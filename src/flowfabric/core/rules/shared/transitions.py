@@ -606,6 +606,7 @@ def end_execution(
     execution.outcome = outcome
     execution.delayed_until = _awaited_start(execution) if execution.blockers else None
     execution.blockers = ()
+    execution.hold_back = None
     execution.pause_reason = execution.grant = execution.suspension_id = execution.waitpoint_id = None
     execution.lacks_headroom = False
     execution.suspended_reason = BlockingReason.NONE
