@@ -4,6 +4,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.browser.site import PHONE, button, confirm, link, stop_clock
+from tests.held_back import held_runs
 
 pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
@@ -139,3 +140,23 @@ async def test_a_link_on_another_site_needs_no_second_sign_in(open_page, site):
     await page.goto(f"data:text/html,<a href='{site.address}/ui/lanes'>look</a>")
     await link(page, "look").click()
     await expect(page.locator("h1")).to_have_text("Lanes")
+
+
+@with_and_without_scripts
+async def test_the_overview_leads_to_held_back_runs_and_their_waiver(open_page, shop, scripts):
+    await held_runs(shop.ff, *["'pay' runs again"] * 3)
+    page = await open_page("/", java_script_enabled=scripts)
+    await link(page, "3 runs held back").click()
+    await link(page, "checkout").first.click()
+    await link(page, "Waive").click()
+    await expect(page.locator(".sheet")).to_contain_text("Then: 'pay' runs again.")
+    await confirm(page, "Waive")
+    await expect(page.locator("#flash")).to_contain_text("continues as in an ordinary app")
+
+    await link(page, "Overview").click()
+    await link(page, "2 runs held back").click()
+    await link(page, "Waive all").click()
+    await expect(page.locator("#effects")).to_have_text("2 runs: 'pay' runs again.")
+    await confirm(page, "Waive 2")
+    await expect(page.locator("#flash")).to_contain_text("2 runs waived")
+    await expect(page.locator("main h1")).to_have_text("0 runs held back")

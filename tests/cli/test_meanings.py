@@ -29,6 +29,7 @@ FILTER = {
     "--schedule": "nightly",
     "--open": None,
     "--retrying": None,
+    "--held-back": None,
 }
 """The options that name a property of runs. They select existing runs, or describe those to submit."""
 
@@ -79,7 +80,7 @@ def test_a_flag_has_the_same_value_and_destination_in_every_command():
 
 
 @pytest.mark.parametrize(
-    "command", ["list", "cost --by a", "export", "cancel", "replay", "pause", "unpause", "delete"]
+    "command", ["list", "cost --by a", "export", "cancel", "replay", "pause", "unpause", "waive", "delete"]
 )
 def test_the_options_of_list_select_the_same_runs_everywhere_and_are_shown_in_full(command):
     options = [word for option in FILTER.items() for word in option if word]
@@ -93,9 +94,9 @@ def test_the_options_of_list_select_the_same_runs_everywhere_and_are_shown_in_fu
 def former_spellings():
     for command, parser in PARSERS.items():
         flags = options_of(parser)
-        if "--because" in flags and command != "replay":
+        if "--because" in flags and command not in ("replay", "waive"):
             yield command, "--reason", "--because", "some text"
-        elif "--failure" in flags and command != "unpause":
+        elif "--failure" in flags and command not in ("unpause", "waive"):
             yield command, "--reason", "--failure", "some text"
         if "--handler-version" in flags:
             yield command, "--version", "--handler-version", "2"

@@ -24,8 +24,10 @@ from flowfabric.contracts.schedules import (
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.streams import BestEffortMode
 from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.contracts.workers import DeregisterWorkerArgs
 from flowfabric.testing.conformance.declarations import NUMBER, by_name, publishing, withdrawing
+from flowfabric.testing.conformance.held_back import holding_back
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 from flowfabric.testing.conformance.situations import signal
 from flowfabric.testing.conformance.workers import heartbeat, marking_dead, registering
@@ -152,6 +154,13 @@ async def a_bulk_replay(caller):
     )
 
 
+async def a_waiver(caller):
+    execution_id = await created(caller)
+    await caller.ask(holding_back(await claimed(caller, execution_id)))
+    await caller.ask(WaiveExecutionArgs(execution_id=execution_id))
+    await completed(caller, await claimed(caller, execution_id))
+
+
 async def a_fork(caller):
     claim = await started(caller)
     named = {"execution_id": claim.execution_id, "fence": claim.fence, "attempt_index": 0}
@@ -213,6 +222,7 @@ SCENARIOS = [
     a_declaration_that_comes_and_goes,
     a_bulk_replay,
     a_fork,
+    a_waiver,
     a_lane_that_is_paused,
     a_lane_that_is_drained_and_disabled,
     a_worker_that_comes_and_goes,

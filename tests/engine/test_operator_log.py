@@ -77,6 +77,7 @@ from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.suspensions import CloseWaitpointArgs, ResumeExecutionArgs, SuspendExecutionArgs
+from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.contracts.workers import MarkWorkerDeadArgs, RegisterWorkerArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import fresh_waitpoint, new_execution_id, new_flow_id, new_suspension_id, new_uuid4
@@ -85,6 +86,7 @@ from flowfabric.engine.operations.retention import trim_log
 from flowfabric.errors import EventsTrimmed, ExecutionNotActive
 from flowfabric.server.auth import Role
 from flowfabric.server.permissions import OPERATION_ROLES
+from flowfabric.testing.conformance.held_back import holding_back
 from tests.backends import backend_params
 from tests.engine.lost_calls import STORES
 from tests.engine.stage import Stage
@@ -200,6 +202,11 @@ async def prioritising(engine: Engine) -> Command[Any]:
 
 async def pausing(engine: Engine) -> Command[Any]:
     return PauseExecutionArgs(execution_id=await created(engine), reason="why")
+
+
+async def waiving(engine: Engine) -> Command[Any]:
+    held = await engine.execute(holding_back(await claimed(engine)))
+    return WaiveExecutionArgs(execution_id=held.execution_id, reason="why")
 
 
 async def unpausing(engine: Engine) -> Command[Any]:
@@ -506,6 +513,7 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
     "trim_retention": (trimming, "retention_trimmed", {"retention_ms": 86_400_000}),
     "unblock_execution": (unblocking, "unblocked", {"blocking_reason": "paused_by_operator"}),
     "unpause_execution": (unpausing, "unpaused", {"old": "waiting"}),
+    "waive_execution": (waiving, "waived", {"reason": "why"}),
 }
 
 

@@ -15,6 +15,7 @@ from flowfabric.observability.gauges import GAUGES, Readings, read_store
 from flowfabric.observability.metrics import Metrics, Names
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
+from tests.held_back import held_runs
 
 
 class Counted(FaultyStore):
@@ -155,3 +156,11 @@ async def test_a_paused_lane_has_no_queue_depth(app: FlowFabric) -> None:
     assert found["ff_executions", "images", "eligible"] == 1
     await app.resume_lane("images")
     assert (await read(app))["ff_queue_depth", "images"] == 1
+
+
+async def test_held_back_runs_are_counted_beside_a_long_queue(app: FlowFabric, monkeypatch) -> None:
+    monkeypatch.setattr(gauges, "ROWS_MAX", 4)
+    await app.submit_many("resize", [None] * 5)
+    await held_runs(app, "'pay' runs", "")
+    found = await read(app)
+    assert (found["ff_held_back", "held"], found["ff_held_back", "default"]) == (2, 0)

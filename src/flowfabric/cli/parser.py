@@ -282,6 +282,11 @@ def _operating_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "unpause", "let workers claim paused runs again", "executions:operate", writes=True)
     _ids_or_filter(verb)
 
+    summary = "let runs that only strictness holds back continue, after showing what will happen"
+    verb = _verb(verbs, "waive", summary, "executions:operate", writes=True)
+    _ids_or_filter(verb)
+    verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
+
     summary = "delete finished runs and their descendants for good, with all their data"
     verb = _verb(verbs, "delete", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)

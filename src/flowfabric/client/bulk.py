@@ -131,6 +131,10 @@ class Runs:
         """Cancel the matching runs that have not ended, and return how many were cancelled."""
         return await self._act(BulkAct.CANCEL, reason=reason)
 
+    async def waive(self, reason: str = "") -> int:
+        """Waive the matching runs that only strictness holds back, and return how many; see ``Run.waive``."""
+        return await self._act(BulkAct.WAIVE, reason=reason)
+
     async def delete(self, reason: str = "") -> int:
         """Delete the matching runs for good, as ``Run.delete`` does, and return how many were deleted.
 

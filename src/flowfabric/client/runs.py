@@ -39,6 +39,7 @@ from flowfabric.contracts.states import PublicState, WaitpointState
 from flowfabric.contracts.steps import RecordedStep, StepOrder
 from flowfabric.contracts.streams import ReadSummaryArgs, StreamFrame, TailFramesArgs
 from flowfabric.contracts.suspensions import ListPendingWaitpointsArgs, ReadWaitpointTokenArgs
+from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.topics import ended_topic
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.outages import reading_values
@@ -387,6 +388,20 @@ class Run(Generic[T]):
         form = await journalled(self._sender, ("run.kind", read.execution_id), read_form, InputForm | str)
         # An earlier release has journalled only the kind.
         return InputForm(form, lists_arguments=False, input_name="") if isinstance(form, str) else form
+
+    async def waive(self, reason: str = "") -> None:
+        """Let a run that only strictness holds back continue at once, as in an ordinary app.
+
+        ``flowfabric explain`` says what will then happen. The waiver lasts as long as the run's journal.
+
+        Args:
+            reason: the reason to record in the operator log.
+
+        Raises:
+            ExecutionNotEligible: the run is not held back, or an ordinary app would hold it back too.
+        """
+        waiver = WaiveExecutionArgs(execution_id=await self._id(), reason=reason)
+        await send(self._sender, ("run.waive", waiver.execution_id), waiver)
 
     async def delete(self, reason: str = "") -> None:
         """Delete the run and its attached descendants for good, and free its idempotency key.

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.suspensions import *
     from flowfabric.contracts.tags import *
     from flowfabric.contracts.tallies import *
+    from flowfabric.contracts.waivers import *
     from flowfabric.contracts.workers import *
 else:
     _HELPERS: Final = frozenset({

@@ -1,4 +1,4 @@
-"""Bulk actions: replaying, cancelling, pausing, unpausing or deleting the executions that match a filter."""
+"""Bulk actions: one operation, such as a replay or a cancellation, on all executions that match a filter."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Amount, BulkId, ExecutionId, Namespace, OptionalName, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ExecutionSummary
+from flowfabric.contracts.waivers import WaiverEffect
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
@@ -23,6 +24,7 @@ class BulkAct(Word):
     PAUSE = "pause"
     UNPAUSE = "unpause"
     DELETE = "delete"
+    WAIVE = "waive"
 
 
 class BulkState(Word):
@@ -88,6 +90,8 @@ class BulkPreview(Value):
     """
     merged: Amount = 0
     """The number of counted executions that hold several submissions. The action affects all of these."""
+    effects: tuple[WaiverEffect, ...] = ()
+    """For a waiver, the 20 most frequent effects on the counted executions."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):

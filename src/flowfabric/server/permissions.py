@@ -247,6 +247,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "stop_bulk",
         "unblock_execution",
         "unpause_execution",
+        "waive_execution",
         "set_lane_state",
         "backfill_schedule",
         "change_schedule",

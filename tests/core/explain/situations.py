@@ -256,6 +256,10 @@ SITUATIONS = {
     "a signal, under a lock": with_lock(paid(DAY), ID),
     "a deadlock": with_lock(blocked(BlockerKind.LOCK), OTHER, deadlock=(OTHER, THIRD)),
     "held back": blocked(BlockerKind.ROUTE, "the key service is unreachable", 30 * SECOND),
+    "held back by strictness, and queued": facts(
+        hold_back=records.HoldBack(reason="'charge' is not called", if_waived="'pay' runs"), workers=worker()
+    ),
+    "held back and paused": blocked(BlockerKind.OPERATOR, hold_back=records.HoldBack(reason="no key")),
     "held back for its input": blocked(BlockerKind.ROUTE, MISFIT, MINUTE, has_unfit_input=True),
     "held back for its batch": blocked(
         BlockerKind.ROUTE,

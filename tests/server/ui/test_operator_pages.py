@@ -23,6 +23,7 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.server.ui.formats import duration
 from flowfabric.stores.urls import store_for
+from tests.held_back import held_runs
 from tests.server.conftest import SECRET
 from tests.server.shop import MARKUP, address_of
 from tests.server.ui.html_forms import HtmlForm, open_form
@@ -574,3 +575,37 @@ async def test_only_an_admin_of_the_namespace_may_delete(client, ff, sim, ran):
     client.headers["Sec-Fetch-Site"] = "cross-site"
     assert {(await client.post(dialog, data=REASON)).status_code for dialog in dialogs} == {403}
     assert len(await stored(sim.engine)) == 2
+
+
+@pytest.mark.slow
+async def test_a_waiver_shows_its_effect_as_text_and_may_be_sent_twice(client, ff):
+    run, unfit = await held_runs(ff, MARKUP, "")
+    assert link(await read(client, address_of(unfit)), "Waive") is None
+    assert "cannot be waived" in await read(client, f"{address_of(unfit)}/waive")
+    address = link(await read(client, address_of(run)), "Waive")
+    for dialog in (await read(client, address), await read(client, "/ui/waive?held_back=true")):
+        assert MARKUP not in dialog
+        assert MARKUP in html.unescape(dialog)
+    form = await open_form(client, address)
+    assert [(await form.send(client, REASON)).status_code for _ in range(2)] == [303, 303]
+    assert text(await read(client, "/ui/log")).count("Waived the run checkout") == 1
+    assert "1 run held back" in await read(client, "/ui/")
+    assert "Nothing to waive" in await read(client, "/ui/waive?held_back=true")
+    assert "2 runs </h1>" in await read(client, "/ui/executions?held_back=false")
+
+
+@pytest.mark.slow
+async def test_only_an_operator_of_the_namespace_waives_over_http(client, ff):
+    run, _ = await held_runs(ff, "'pay' runs", "")
+    statuses = [
+        (
+            await client.post(
+                f"/v1/runs/{run.execution_id}/waive", headers={"Authorization": f"Bearer {token}"}
+            )
+        ).status_code
+        for token in ("read", "stranger", "operator", "operator")
+    ]
+    assert statuses == [403, 404, 200, 409]
+    client.headers["Authorization"] = "Bearer read"
+    assert (await client.get("/v1/view/counts")).json()["held_back"]["count"] == 1
+    assert len((await client.get("/v1/runs?held_back=true")).json()["runs"]) == 1

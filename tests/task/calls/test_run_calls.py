@@ -156,6 +156,8 @@ async def forks(ff, task, run):
 
 
 async def refusals(ff, task, run):
+    with pytest.raises(errors.ExecutionNotEligible):
+        await run.waive()
     await run.wait()
     with pytest.raises(errors.ExecutionNotActive):
         await run.signal("late")
@@ -230,6 +232,7 @@ async def acts_in_bulk(ff, task):
     await ff.submit_many("job", [1, 1])
     found = ff.runs(kind="job", since=DAY)
     assert await found.cost("customer") == {}
+    assert await found.waive() == 0
     counts = [await found.count(), await found.cancel(), await found.replay()]
     return counts + [await run.result() async for run in found]
 

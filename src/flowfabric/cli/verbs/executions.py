@@ -1,4 +1,4 @@
-"""The ``cancel``, ``replay``, ``pause``, ``unpause``, ``delete`` and ``fork`` subcommands.
+"""The ``cancel``, ``replay``, ``pause``, ``unpause``, ``waive``, ``delete`` and ``fork`` subcommands.
 
 All of them except ``fork`` take either execution ids or a filter.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -37,6 +38,7 @@ from flowfabric.contracts.blocking import (
 )
 from flowfabric.contracts.bulk import (
     BulkAct,
+    BulkPreview,
     BulkState,
     BulkView,
     PreviewBulkArgs,
@@ -50,6 +52,7 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.waivers import ExecutionWaived, WaiveExecutionArgs
 from flowfabric.core.instants import shown_time
 from flowfabric.engine.ids import new_uuid4
 
@@ -65,6 +68,7 @@ ACTS: Final[dict[str, tuple[Callable[..., Command[Any]], str, str]]] = {
     BulkAct.CANCEL: (CancelExecutionArgs, "Cancel them?", "cancelled"),
     BulkAct.PAUSE: (PauseExecutionArgs, "Pause them?", "paused"),
     BulkAct.UNPAUSE: (UnpauseExecutionArgs, "Unpause them?", "unpaused"),
+    BulkAct.WAIVE: (WaiveExecutionArgs, "Let them continue as in an ordinary app from now on?", "waived"),
     BulkAct.DELETE: (DeleteExecutionArgs, "Delete them for good, with their descendants?", "deleted"),
 }
 """For each bulk action: its command class, its confirmation prompt, and the verb that reports success."""
@@ -102,7 +106,7 @@ def _require_input(arguments: Namespace) -> None:
 
 
 def operate(arguments: Namespace) -> int:
-    """Run ``flowfabric cancel``, ``replay``, ``pause``, ``unpause`` or ``delete``."""
+    """Run ``flowfabric cancel``, ``replay``, ``pause``, ``unpause``, ``waive`` or ``delete``."""
     ids, selection = arguments.execution_ids, filter_of(arguments)
     names = "reason", "keep_journal", "trust_journal"
     fields = {name: getattr(arguments, name) for name in names if name in arguments}
@@ -137,6 +141,8 @@ def operate(arguments: Namespace) -> int:
     commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]
     if not commands:
         return _act_on_filter(arguments, selection)
+    if arguments.verb == BulkAct.WAIVE:
+        return _waive_each(arguments, commands)
     if arguments.verb == BulkAct.DELETE and not arguments.yes and not _is_deletion_confirmed(arguments):
         return REFUSED
     return run(_execute_each(arguments, commands))
@@ -168,6 +174,37 @@ def _is_deletion_confirmed(arguments: Namespace) -> bool:
 
     total = run(count())
     return bool(total) and is_confirmed(f"{counted(total)}, including descendants.", "Delete them for good?")
+
+
+def _waive_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
+    """Show what will happen to each named execution, ask, and waive only those for which it was shown."""
+
+    async def preview() -> list[Any]:
+        async with open_engine(arguments) as engine:
+            return await engine.execute_many([replace(command, dry_run=True) for command in commands])
+
+    code, shown = OK, {}
+    for execution_id, command, result in zip(arguments.execution_ids, commands, run(preview()), strict=True):
+        if isinstance(result, Exception):
+            code = print_refusal(arguments, result, execution_id)
+        else:
+            print_note(printable(f"{execution_id}, if waived: {result.if_waived}."))
+            shown[execution_id] = command
+    if not shown or not (arguments.yes or is_confirmed(f"{counted(len(shown))}.", ACTS[BulkAct.WAIVE][1])):
+        return code or REFUSED
+    arguments.execution_ids = list(shown)
+    return run(_execute_each(arguments, list(shown.values()))) or code
+
+
+def _note_effects(parts: list[BulkPreview]) -> None:
+    """Print what a bulk waiver will do, most frequent effect first."""
+    counts = Counter[str]()
+    for part in parts:
+        counts.update({effect.if_waived: effect.count for effect in part.effects})
+    for text, count in counts.most_common():
+        print_note(printable(f"{counted(count)}, if waived: {text}."))
+    if rest := sum(part.count for part in parts) - counts.total():
+        print_note(f"Not shown: the effects on {counted(rest)}. Narrow the filter to see them.")
 
 
 def _note_merged(count: int) -> None:
@@ -253,6 +290,8 @@ async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[St
             await warn_of_unmatched(engine, arguments.namespace, selection)
     if children := sum(part.children_left_out for part in parts):
         print_note(f"Attached children are replayed through their parents; left out: {children}.")
+    if request.act is BulkAct.WAIVE:
+        _note_effects(parts)
     _note_merged(sum(part.merged for part in parts))
     return request, sum(part.count for part in parts), min(part.oldest_at or now for part in parts)
 
@@ -307,6 +346,8 @@ def _result_line(execution_id: str, result: Any) -> str:
             return f"{execution_id} is rolling back, and will end when the rollback is complete"
         case ExecutionsDeleted(executions=count):
             return f"deleted {execution_id}" + (f" and {counted(count - 1)} below it" if count > 1 else "")
+        case ExecutionWaived():
+            return f"waived {execution_id}, which is {plain(result.public_state)}"
         case ExecutionPaused():
             return f"paused {execution_id}, which is {plain(result.public_state)}"
         case ExecutionUnpaused():

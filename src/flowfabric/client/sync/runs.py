@@ -41,6 +41,7 @@ class Run(Twin[AsyncRun[T]]):
     wait = journalled(AsyncRun.wait)
     cancel = journalled(AsyncRun.cancel)
     replay = journalled(AsyncRun.replay)
+    waive = journalled(AsyncRun.waive)
     delete = journalled(AsyncRun.delete)
     signal = journalled(AsyncRun.signal)
     approve = journalled(AsyncRun.approve)
@@ -105,6 +106,7 @@ class Runs(Twin[AsyncRuns]):
     cost = journalled(AsyncRuns.cost)
     replay = journalled(AsyncRuns.replay)
     cancel = journalled(AsyncRuns.cancel)
+    waive = journalled(AsyncRuns.waive)
     delete = journalled(AsyncRuns.delete)
 
     def __iter__(self) -> Iterator[Run[Any]]:

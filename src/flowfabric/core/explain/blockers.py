@@ -8,6 +8,7 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import Facts, Reason, counted, ending
+from flowfabric.core.explain.held_back import explain_held_back, with_hold_back
 from flowfabric.core.explain.waits import explain_other_executions, explain_upstreams
 from flowfabric.core.explain.workers import (
     capable_workers,
@@ -32,6 +33,11 @@ _WINDOWS: Final = {1: "a second", 60: "a minute", 3_600: "an hour", 86_400: "a d
 
 def explain_blocked(facts: Facts, blocker: Blocker) -> Reason:
     """Explain an execution by its first blocker."""
+    reason = _by_blocker(facts, blocker)
+    return reason if "held_back" in reason.details else with_hold_back(reason, facts.execution)
+
+
+def _by_blocker(facts: Facts, blocker: Blocker) -> Reason:
     execution = facts.execution
     details: dict[str, Detail] = {
         "detail": blocker.detail or None,
@@ -129,18 +135,8 @@ def _key_usage(facts: Facts, quota: QuotaPolicyLimits) -> str:
 
 
 def _by_route(facts: Facts, blocker: Blocker) -> Reason:
-    if (at := blocker.until_ms) is not None:
-        # The cause may also be an outage of a codec or of a dependency, which only the detail tells.
-        advice = "Fix the cause. If it is the code, deploy code that fits, which continues the run at once."
-        if facts.execution.has_unfit_input:
-            advice = "Replay the run with a corrected input, or deploy code that fits."
-        return Reason(
-            WaitingReason.NO_CAPABLE_WORKER,
-            f"Held back, because a worker could not continue the run{ending(blocker.detail)} "
-            f"It is tried again {facts.soon(at)}.",
-            advice,
-            {"until_ms": at, "times": facts.execution.held_back_count},
-        )
+    if blocker.until_ms is not None:
+        return explain_held_back(facts, blocker.detail, blocker.until_ms)
     if not capable_workers(facts):
         return explain_missing_worker(facts)
     sentence, advice = "Blocked because no worker could run it. A capable worker is now available", UNBLOCK_IT

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, ending, listing
+from flowfabric.core.explain.held_back import with_hold_back
 from flowfabric.core.instants import duration_words
 from flowfabric.core.journal_formats import can_read, registered_formats
 from flowfabric.core.roles import step_title
@@ -85,6 +86,10 @@ def lane_gives_no_work(facts: Facts) -> bool:
 
 def explain_queued(facts: Facts) -> Reason:
     """Explain an execution that a worker may claim."""
+    return with_hold_back(_by_queue(facts), facts.execution)
+
+
+def _by_queue(facts: Facts) -> Reason:
     execution, grant = facts.execution, facts.execution.grant
     if grant is not None and grant.expires_at > facts.now:
         return Reason(

@@ -509,6 +509,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     held_back_by: str = ""
     """The release of the worker code that most recently could not continue the execution."""
+    is_strictness_waived: bool = False
+    """Whether an operator has let the current journal continue as in an ordinary app."""
     has_unfit_input: bool = False
     """Whether the latest lease ended because the input does not fit the handler or the journal."""
     has_unchecked_input: bool = False
@@ -617,6 +619,11 @@ class Execution(Record, rename=SHORT_NAMES):
         """The time from becoming due to the first claim, or None if the execution has not been claimed."""
         claimed_at = self.first_claimed_at
         return None if claimed_at is None else max(0, claimed_at - (self.due_at or self.created_at))
+
+    @property
+    def if_waived(self) -> str:
+        """What happens next if strictness is waived, or an empty string if it cannot be waived now."""
+        return "" if self.hold_back is None else self.hold_back.if_waived
 
     @property
     def journal_id(self) -> str:

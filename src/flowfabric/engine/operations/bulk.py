@@ -7,6 +7,7 @@ results, and nothing is done or counted twice.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -26,6 +27,7 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.waivers import WaiveExecutionArgs, WaiverEffect
 from flowfabric.core import indexes
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.filters import ended_or_created_at
@@ -55,10 +57,11 @@ if TYPE_CHECKING:
 ROUND: Final = 256
 REFUSALS_KEPT: Final = 100
 EXAMPLES: Final = 3
+EFFECTS_MAX: Final = 20
 ENDED_LATER: Final = (
     "The run ended after the deletion was requested, so it was kept. Delete again to remove it."
 )
-PREVIEWED_FIELDS: Final = "created_at completed_at overlap phase blockers cancelled_by pause_reason"
+PREVIEWED_FIELDS: Final = "created_at completed_at overlap phase blockers cancelled_by pause_reason hold_back"
 ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
 """The number of scans that a bulk action makes over unfinished executions.
@@ -75,12 +78,15 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
     example_ids, times, children, merged = list[str](), list[int](), 0, 0
+    effects = Counter[str]()
     async for matches in scan.batches(PREVIEWED_FIELDS):
         selected, skipped = await _select(search, args.act, criteria, matches)
         example_ids += [one.execution_id for one in selected[: EXAMPLES - len(example_ids)]]
         times += map(ended_or_created_at, selected)
         children += skipped
         merged += sum(one.overlap.submissions > 1 for one in selected if one.overlap is not None)
+        if args.act is BulkAct.WAIVE:
+            effects.update(one.if_waived for one in selected)
     examples = await search.load(example_ids)
     return BulkPreview(
         count=len(times),
@@ -90,6 +96,9 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         next_cursor=scan.next_cursor,
         children_left_out=children,
         merged=merged,
+        effects=tuple(
+            WaiverEffect(if_waived=text, count=count) for text, count in effects.most_common(EFFECTS_MAX)
+        ),
     )
 
 
@@ -229,6 +238,8 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
 
 def _candidates(act: BulkAct, criteria: ExecutionFilter) -> ExecutionFilter:
     """Return the filter with which a bulk action searches."""
+    if act is BulkAct.WAIVE:
+        return replace(criteria, held_back=True)
     return criteria if act in ON_ENDED else replace(criteria, open=True)
 
 
@@ -260,6 +271,8 @@ def _would_change(act: BulkAct, execution: Outline) -> bool:
         return is_terminal(execution)
     if act is BulkAct.CANCEL:
         return not execution.cancelled_by
+    if act is BulkAct.WAIVE:
+        return bool(execution.if_waived)
     is_blocked = any(blocker.kind is BlockerKind.OPERATOR for blocker in execution.blockers)
     return (is_blocked or execution.pause_reason is not None) == (act is BulkAct.UNPAUSE)
 
@@ -287,6 +300,8 @@ def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Comm
             return CancelExecutionArgs(execution_id=execution_id, reason=reason)
         case BulkAct.PAUSE:
             return PauseExecutionArgs(execution_id=execution_id, reason=reason)
+        case BulkAct.WAIVE:
+            return WaiveExecutionArgs(execution_id=execution_id, reason=reason)
     return UnpauseExecutionArgs(execution_id=execution_id)
 
 

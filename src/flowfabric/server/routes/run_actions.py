@@ -1,4 +1,4 @@
-"""Routes below ``/v1/runs`` that cancel, replay and delete a run."""
+"""Routes below ``/v1/runs`` that cancel, replay, waive and delete a run."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from flowfabric.codec import encode_message
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.server.routes.runs import given_input
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, text
 
@@ -24,6 +25,12 @@ if TYPE_CHECKING:
 
 class CancelOptions(msgspec.Struct, forbid_unknown_fields=True):
     """The reason for cancelling a run."""
+
+    reason: str | None = None
+
+
+class WaiveOptions(msgspec.Struct, forbid_unknown_fields=True):
+    """The reason for waiving strictness for a run."""
 
     reason: str | None = None
 
@@ -84,6 +91,21 @@ async def replay_run(request: ApiRequest) -> Response:
             **new,
         )
     )
+    return await _run_response(request, execution_id)
+
+
+@plain_route(
+    "POST",
+    "/v1/runs/{execution_id}/waive",
+    "waive_execution",
+    body=WaiveOptions,
+    is_body_optional=True,
+    returns=RunAnswer,
+)
+async def waive_run(request: ApiRequest) -> Response:
+    """Let a run that only strictness holds back continue as in an ordinary app."""
+    execution_id, options = request.path_id("execution_id"), await request.document(WaiveOptions)
+    await request.execute(WaiveExecutionArgs(execution_id=execution_id, reason=options.reason or ""))
     return await _run_response(request, execution_id)
 
 

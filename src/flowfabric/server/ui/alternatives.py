@@ -21,6 +21,7 @@ _GONE: Final = (
 _NO_MATCHES: Final = {
     BulkAct.REPLAY: f"No ended run matches the filter. {_GONE}",
     BulkAct.DELETE: f"No run matches the filter. {_GONE}",
+    BulkAct.WAIVE: "No matching run is held back by strictness alone. Each run's page says what it needs.",
     BulkAct.CANCEL: "The runs have ended or are being cancelled already. Go back to see the current list.",
 }
 

@@ -1,4 +1,4 @@
-"""Bulk actions that replay, cancel or delete all executions matching a filter, and their progress page."""
+"""Bulk actions that replay, cancel, waive or delete all matching executions, and their progress page."""
 
 from __future__ import annotations
 
@@ -25,7 +25,12 @@ from flowfabric.server.ui.formats import number
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
-_PAST_TENSE: Final = {BulkAct.REPLAY: "replayed", BulkAct.CANCEL: "cancelled", BulkAct.DELETE: "deleted"}
+_PAST_TENSE: Final = {
+    BulkAct.REPLAY: "replayed",
+    BulkAct.CANCEL: "cancelled",
+    BulkAct.DELETE: "deleted",
+    BulkAct.WAIVE: "waived",
+}
 
 
 @action("replay", "start_bulk", query=(*FILTERS, "as_of"), fields={**JOURNAL, "at_once": ()})
@@ -40,6 +45,13 @@ async def cancel_all(request: PageRequest) -> Dialog:
     return await _bulk_dialog(
         request, BulkAct.CANCEL, "Children of these runs are cancelled too. You can replay them later."
     )
+
+
+@action("waive", "waive_execution", query=(*FILTERS, "as_of"))
+async def waive_all(request: PageRequest) -> Dialog:
+    """Waive strictness for the executions that match the filter in the query string."""
+    text = "Runs that only strictness holds back continue as in an ordinary app from now on."
+    return await _bulk_dialog(request, BulkAct.WAIVE, f"{text} Other runs are skipped.")
 
 
 @action("delete", "delete_execution", query=(*FILTERS, "as_of"))

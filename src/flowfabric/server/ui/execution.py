@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from flowfabric import errors
 from flowfabric.client.runs import ENDED
 from flowfabric.contracts.children import ChildrenPage, ListChildrenArgs
 from flowfabric.contracts.cursors import BEGINNING
@@ -24,6 +25,7 @@ from flowfabric.contracts.reads import (
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.server.ui.history import read_logs
 from flowfabric.server.ui.inbox import form_of
@@ -92,7 +94,7 @@ async def execution(request: PageRequest) -> Context:
         "run": run,
         "is_over": is_over,
         "explanation": explanation,
-        "needs_operator": explanation.code in NEEDS_OPERATOR,
+        "needs_operator": explanation.code in NEEDS_OPERATOR or "held_back" in explanation.details,
         "has_unfit_input": has_unfit_input(explanation),
         "is_retrying": await _is_retrying(request, run),
         "failure": reason_words(run.failure_reason),
@@ -173,3 +175,18 @@ async def cancel(request: PageRequest) -> Dialog:
 
     text = "The run stops, and its children are cancelled too. You can replay it later."
     return Dialog(title=f"Cancel {run.execution_kind}?", text=text, button="Cancel the run", act=act)
+
+
+@action("executions/{execution_id}/waive", "waive_execution")
+async def waive(request: PageRequest) -> Dialog:
+    run = await request.read(ReadRunArgs(execution_id=request.execution_id))
+    flash = FlashMessage(f"{run.execution_kind} continues as in an ordinary app.")
+    act = request.act(WaiveExecutionArgs(execution_id=run.execution_id), flash)
+    check = WaiveExecutionArgs(execution_id=run.execution_id, dry_run=True)
+    try:
+        # The form's request id belongs to the waiver itself, so the dry run must not use it.
+        preview = await request.engine.execute(check, namespace=request.namespace)
+    except errors.ExecutionNotEligible as refusal:
+        return Dialog(title="Nothing to waive", text=refusal.message, button="", act=act)
+    text = f"The run continues as in an ordinary app from now on. Then: {preview.if_waived}."
+    return Dialog(title=f"Waive strictness for {run.execution_kind}?", text=text, button="Waive", act=act)

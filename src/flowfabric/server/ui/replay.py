@@ -8,7 +8,7 @@ from typing import Final
 from flowfabric.client.runs import ENDED
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, ReplayExecutionArgs
-from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation, WaitingReason
+from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.core.payload_marks import ARGUMENTS
@@ -25,7 +25,7 @@ INPUT_BYTES_MAX: Final = 256 * 1024
 def has_unfit_input(explanation: Explanation) -> bool:
     """Return whether an execution is held back because its input does not fit its handler or its journal."""
     is_misfit = INPUT_MISFIT in explanation.sentence or JOURNAL_MISFIT in explanation.sentence
-    return explanation.code is WaitingReason.NO_CAPABLE_WORKER and is_misfit
+    return "held_back" in explanation.details and is_misfit
 
 
 @action(

@@ -22,6 +22,7 @@ from flowfabric.testing.conformance.declarations import DeclarationConformance  
 from flowfabric.testing.conformance.events import FeedConformance  # noqa: E402
 from flowfabric.testing.conformance.fences import FenceConformance  # noqa: E402
 from flowfabric.testing.conformance.flows import FlowConformance  # noqa: E402
+from flowfabric.testing.conformance.held_back import HeldBackConformance  # noqa: E402
 from flowfabric.testing.conformance.lanes import LaneConformance  # noqa: E402
 from flowfabric.testing.conformance.locks import LockConformance  # noqa: E402
 from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
@@ -47,6 +48,7 @@ __all__ = [
     "FenceConformance",
     "FlowConformance",
     "FlowNewsConformance",
+    "HeldBackConformance",
     "LaneConformance",
     "LockConformance",
     "ModelConformance",
@@ -74,6 +76,7 @@ class StoreConformance(
     StoppingConformance,
     RetentionConformance,
     RouteBlockerConformance,
+    HeldBackConformance,
     LaneConformance,
     LockConformance,
     FeedConformance,

@@ -493,4 +493,5 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
         cached_by=execution.cached_by,
+        is_strictness_waived=execution.is_strictness_waived,
     )

@@ -702,6 +702,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         request_again(work, execution, keep_journal=keep_journal)
     if not keep_journal:
         execution.journal_generation = execution.replay_count
+        execution.is_strictness_waived = False
         if execution.forked_lock is not None:
             execution.forked_lock = replace(execution.forked_lock, revision=None, follows_state=False)
         execution.child_count, execution.drift_count, execution.first_drift = 0, 0, None

@@ -39,6 +39,7 @@ from flowfabric.contracts.policy import (
     TimeoutBehavior,
     TimeoutPolicy,
 )
+from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.commands import ReserveIdempotencyKeyArgs, RetryHeldBackArgs, SettleReservationArgs
 from flowfabric.core.records import Execution, KeyReservation
 from flowfabric.core.state import Situation
@@ -241,7 +242,18 @@ def delay_execution(draw: Draw) -> DelayExecutionArgs:
 @generator(HoldBackExecutionArgs)
 def hold_back_execution(draw: Draw) -> HoldBackExecutionArgs:
     """Hold back a running execution, so that it waits for a worker with different code."""
-    return HoldBackExecutionArgs(**draw.fenced(draw.running()), reason="the input has another type")
+    if_waived = "'pay' runs" if draw.chance(0.7) else ""
+    return HoldBackExecutionArgs(
+        **draw.fenced(draw.running()), reason="the code has changed", if_waived=if_waived
+    )
+
+
+@generator(WaiveExecutionArgs)
+def waive_execution(draw: Draw) -> WaiveExecutionArgs:
+    """Waive strictness for a held-back execution, which may need another remedy."""
+    held_back = [one for one in draw.executions(Situation.BLOCKED, Situation.ELIGIBLE) if one.hold_back]
+    execution = draw.one_of(held_back, HoldBackExecutionArgs)
+    return WaiveExecutionArgs(execution_id=execution.execution_id, dry_run=draw.chance(0.2))
 
 
 @generator(RetryHeldBackArgs)

@@ -1,0 +1,35 @@
+"""Waivers: letting an execution that only strictness holds back continue as in an ordinary app."""
+
+from __future__ import annotations
+
+from flowfabric.contracts.base import Command, Outcome, Value
+from flowfabric.contracts.ids import Amount, ExecutionId, Text
+from flowfabric.contracts.states import PublicState
+
+
+class ExecutionWaived(Outcome, tag="Waived"):
+    """The execution is no longer held back, or would not be. Other reasons may still block it."""
+
+    execution_id: ExecutionId
+    public_state: PublicState
+    if_waived: str
+    """What happens next, as the worker has described it: a clause without a final period."""
+
+
+class WaiveExecutionArgs(Command[ExecutionWaived]):
+    """Let an execution that only strictness holds back continue at once, as in an ordinary app.
+
+    The waiver lasts as long as the execution's journal.
+    """
+
+    execution_id: ExecutionId
+    reason: Text = ""
+    dry_run: bool = False
+    """Whether to only check the execution and return what would happen."""
+
+
+class WaiverEffect(Value):
+    """What happens next in some executions if they are waived, and the number of these executions."""
+
+    if_waived: str
+    count: Amount

@@ -1,0 +1,49 @@
+"""Explanations of held-back executions, before and after their next try is due."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.explaining import Detail, WaitingReason
+from flowfabric.core.explain.facts import Facts, Reason, ending
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import Execution
+
+
+def explain_held_back(facts: Facts, cause: str, retry_at: int) -> Reason:
+    """Explain an execution that only waits for the time of its next try."""
+    reason = _held_back(facts.execution, cause)
+    sentence = f"{reason.sentence} It is tried again {facts.soon(retry_at)}."
+    return replace(reason, sentence=sentence, details=reason.details | {"until_ms": retry_at})
+
+
+def with_hold_back(reason: Reason, execution: Execution) -> Reason:
+    """Add an execution's hold-back, if it has one, to the reason for which its next try has to wait."""
+    if execution.hold_back is None:
+        return reason
+    held = _held_back(execution, execution.hold_back.reason)
+    return replace(
+        reason,
+        sentence=f"{held.sentence} {reason.sentence}",
+        advice=f"{held.advice} For its next try, {reason.advice[:1].lower()}{reason.advice[1:]}",
+        details=reason.details | held.details,
+    )
+
+
+def _held_back(execution: Execution, cause: str) -> Reason:
+    sentence = f"Held back, because a worker could not continue the run{ending(cause)}"
+    # The cause may also be an outage of a codec or of a dependency, which only its text tells.
+    advice = "Fix the cause. If it is the code, deploy code that fits, which continues the run at once."
+    details: dict[str, Detail] = {"times": execution.held_back_count, "held_back": True}
+    if execution.has_unfit_input:
+        advice = "Replay the run with a corrected input, or deploy code that fits."
+    if execution.if_waived:
+        advice += (
+            " Or let it continue as in an ordinary app, with `flowfabric waive`. "
+            f"Then{ending(execution.if_waived)}"
+        )
+        details["if_waived"] = execution.if_waived
+    return Reason(WaitingReason.NO_CAPABLE_WORKER, sentence, advice, details)
