@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from flowfabric.core.contract import Rule
 from flowfabric.core.order import Event, Flag
 from flowfabric.reruns.calls import SLEEP, Call, Timer
 
@@ -139,9 +140,12 @@ class Follower:
     def _require_tolerance(self, event: Event, problem: str) -> None:
         if self._log.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):
             self._log.hold_back(
-                f"the handler does not behave as it did before: {event.key!r} {problem}. Use steps to read "
-                "clocks, generate random numbers, query other systems and take locks that are shared with "
-                "other work. Then deploy the corrected code or replay the execution"
+                Rule.DETERMINISM.cited(
+                    f"the handler does not behave as it did before: {event.key!r} {problem}",
+                    "Use steps to read clocks, generate random numbers, query other systems and take "
+                    "locks that are shared with other work. Then deploy the corrected code or replay "
+                    "the execution",
+                )
             )
 
     def _may_still_come(self, event: Event) -> bool:

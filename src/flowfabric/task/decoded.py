@@ -18,6 +18,7 @@ from flowfabric.codec.json_form import has_zone
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.recorded import runs_own_code, written
 from flowfabric.codec.roundtrip import is_equal, with_zones
+from flowfabric.core.contract import Rule, type_misfit
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.roles import STATE_COPY_SUFFIX, Role
 from flowfabric.reruns.calls import engine_code
@@ -83,7 +84,13 @@ async def keep_decoded(
                 )
             journal.keep(entry)
         except Unencodable as error:
-            log.warning("the computed fields of %s may differ in a re-run: %s", label, error)
+            log.warning(
+                Rule.DETERMINISM.cited(
+                    "the computed fields of %s may differ in a re-run: %s", "Compute them in a step"
+                ),
+                label,
+                error,
+            )
     return values
 
 
@@ -121,8 +128,14 @@ async def _keep_whole(
             read = _argument_from(text, name, kind)
         except (Undecodable, Unencodable) as error:
             if name in copies:
-                runtime.leased.hold_back(f"the recorded argument {name!r} no longer has its parameter's type")
-            log.warning("the argument %r may differ in a re-run: %s", name, error)
+                runtime.leased.hold_back(
+                    type_misfit(f"the recorded argument {name!r} no longer has its parameter's type")
+                )
+            log.warning(
+                Rule.DETERMINISM.cited("the argument %r may differ in a re-run: %s", "Compute it in a step"),
+                name,
+                error,
+            )
             continue
         if name in copies:
             kept[name] = read
@@ -130,7 +143,9 @@ async def _keep_whole(
             new[name] = text
         else:
             log.warning(
-                "the argument %r may differ in a re-run: annotate it as %s", name, type(value).__name__
+                Rule.DETERMINISM.cited("the argument %r may differ in a re-run", "Annotate it as %s"),
+                name,
+                type(value).__name__,
             )
     if new and runtime.claim.rollback is None:
         with engine_code():

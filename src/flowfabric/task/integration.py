@@ -214,7 +214,7 @@ class LibraryStep:
             entry = journal.recorded.get(attachment_key(journal_key, Role.FAILURE, retries - 1))
         if entry is None:
             return None
-        return error_of(journal.value_of(entry, StepFailure), None, journal.leased.hold_back)
+        return error_of(journal.value_of(entry, StepFailure), None, journal.hold_back_for(journal_key))
 
     async def run(
         self, function: Callable[[], Coroutine[Any, Any, T]], fingerprint: str, *, may_vary: bool = False

@@ -26,6 +26,7 @@ from flowfabric.codec import (
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.core.coded_payloads import CODED
+from flowfabric.core.contract import type_misfit
 from flowfabric.core.filters import digest
 from flowfabric.core.roles import STATE_COPY_SUFFIX, Role, call_digest, role_of
 from flowfabric.errors import InvalidInput
@@ -81,7 +82,7 @@ class RunState:
         try:
             value = None if data is None else decode_accepted(data, encoding, state_type)
         except Undecodable as error:
-            leased.hold_back(f"the state of the lock {lock!r} does not fit its type: {error}")
+            leased.hold_back(type_misfit(f"the state of the lock {lock!r} does not fit its type: {error}"))
         self._journal.checks.note_received(value, state_type)
         return (
             as_recorded(value, data, state_type, only_computed=True) if data and encoding == JSON else value

@@ -30,6 +30,7 @@ from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.contract import Rule, type_misfit
 from flowfabric.core.roles import Role
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
@@ -97,7 +98,11 @@ async def dry_run(
     handler = handlers[claim.execution_kind]
     if claim.version > (handler.version or 1):
         return Finding(
-            f"it began with version {claim.version}, and this is {handler.version or 1}", held_back=True
+            Rule.NAMES.cited(
+                f"it began with version {claim.version}, and this is {handler.version or 1}",
+                "Do not lower the version",
+            ),
+            held_back=True,
         )
     if claim.is_masked:
         return Finding(_MASKED.format("input, notes or tags"), held_back=False)
@@ -110,7 +115,7 @@ async def dry_run(
             handler, with_named_input(handler, claim), has_begun=bool(journal.entries or claim.retry_count)
         )
     except Undecodable as error:
-        return Finding(f"the input does not fit the handler's type: {error}", held_back=True)
+        return Finding(type_misfit(f"the input does not fit the handler's type: {error}"), held_back=True)
     if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
         # There is nothing to compare with the handler's code, and calling a handler that has no steps would
         # really do its work.

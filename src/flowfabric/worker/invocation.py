@@ -18,6 +18,7 @@ from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.contract import Rule, type_misfit
 from flowfabric.core.payload_marks import ARGUMENTS, embedded
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
@@ -132,7 +133,7 @@ class Invocation:
                     self._input = handler.parameters.with_field_defaults(self._input, has_begun=was_accepted)
             except Undecodable as error:
                 self._has_begun = bool(self._entries)
-                leased.lease.hold_back(f"{INPUT_MISFIT}: {error}")
+                leased.lease.hold_back(type_misfit(f"{INPUT_MISFIT}: {error}"))
             arguments, named = handler.parameters.arranged(self._input)
             try:
                 if handler.dependencies or worker.providers.common:
@@ -297,9 +298,11 @@ class Invocation:
             leased.lease.result = data
         if self._unreached_steps:
             log.warning(
-                "%s is completing without having reached these recorded steps: %s. Their effects are "
-                "not undone. To undo a step only when the execution fails permanently, use "
-                "task.on_rollback",
+                Rule.CLEANUP.cited(
+                    "%s is completing without having reached these recorded steps: %s. Their effects "
+                    "are not undone",
+                    "To undo a step only when the execution fails permanently, use task.on_rollback",
+                ),
                 claim.execution_id,
                 self._unreached_steps,
             )

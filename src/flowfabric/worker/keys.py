@@ -9,6 +9,7 @@ from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNA
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
+from flowfabric.core.contract import type_misfit
 from flowfabric.worker.outcomes import HeldBack, Outcome, Released
 
 if TYPE_CHECKING:
@@ -60,7 +61,8 @@ async def settle_keys(
         entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
         if entries and not (has_begun or claim.has_unchecked_input):
             return await settle_keys(handler, leased, has_begun=True)
-        return HeldBack(leased.lease.storable(f"{INPUT_MISFIT}: {error}", error), has_begun=bool(entries))
+        reason = leased.lease.storable(type_misfit(f"{INPUT_MISFIT}: {error}"), error)
+        return HeldBack(reason, has_begun=bool(entries))
     if command is None:
         return None
     async with leased.lease.releasing():

@@ -15,6 +15,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from flowfabric.codec import Unencodable
+from flowfabric.core.contract import Rule
 from flowfabric.integrations.http_steps.credentials import (
     ROUTING_COOKIES,
     Credentials,
@@ -302,10 +303,13 @@ class Exchange:
         if missing := missing_places(recording, self._credentials):
             place = " ".join(missing[0].split()[:2])
             self._run.hold_back(
-                f"the response to {self._identity.label!r} has repeated the request's {place}, which is not "
-                "recorded because it may be a credential, and the request no longer has that value. Restore "
-                "the value, or make the request in a step with an ordinary client and replay the execution "
-                "from the start"
+                Rule.DETERMINISM.cited(
+                    f"the response to {self._identity.label!r} has repeated the request's {place}, "
+                    "which is not recorded because it may be a credential, and the request no longer "
+                    "has that value",
+                    "Restore the value, or make the request in a step with an ordinary client and "
+                    "replay the execution from the start",
+                )
             )
         return await restored(recording, self._credentials)
 
@@ -333,9 +337,12 @@ class Exchange:
 
     def _hold_back(self) -> None:
         self._run.hold_back(
-            f"the request {self._identity.label!r} goes to another host or path than the one that an earlier "
-            "run has recorded in its place. Restore the address, take its changing parts from the handler's "
-            "input or from a step's result, or replay the execution from the start"
+            Rule.DETERMINISM.cited(
+                f"the request {self._identity.label!r} goes to another host or path than the one "
+                "that an earlier run has recorded in its place",
+                "Restore the address, take its changing parts from the handler's input or from a "
+                "step's result, or replay the execution from the start",
+            )
         )
 
     def _too_large(self, error: Unencodable) -> UnrecordedAnswer:

@@ -33,6 +33,7 @@ from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
+from flowfabric.core.contract import type_misfit
 from flowfabric.core.roles import Role
 from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
@@ -368,7 +369,7 @@ class ApprovalWait:
                 alone = replace(entry, signals=(signal,))
                 if has_type_changed(alone, request.payload_schema):
                     self._runtime.leased.hold_back(
-                        f"an answer to {request.name!r} no longer fits its type: {error}"
+                        type_misfit(f"an answer to {request.name!r} no longer fits its type: {error}")
                     )
                 if is_last_round and (refusal := self._as_refusal(signal.payload or b"")) is not None:
                     log.warning(
@@ -434,7 +435,7 @@ def call_approval(
             approved: dict[str, Any] = call.decode(call.data, True)  # noqa: FBT003
         except Undecodable as error:
             runtime.leased.hold_back(
-                f"the approved arguments of {name!r} no longer fit its signature: {error}"
+                type_misfit(f"the approved arguments of {name!r} no longer fit its signature: {error}")
             )
         return approved
 

@@ -28,6 +28,7 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.contract import Rule, type_misfit
 from flowfabric.core.roles import Role, owner_of, role_of, split
 from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
@@ -315,7 +316,7 @@ class Group:
             result = result_of(view, self.result_type)
         except Undecodable as error:
             self._runtime.leased.hold_back(
-                f"the result of the child {self._kind!r} does not fit its type: {error}"
+                type_misfit(f"the result of the child {self._kind!r} does not fit its type: {error}")
             )
         self._runtime.matcher.note_received(result, self.result_type, self.journal_key)
         return result
@@ -383,8 +384,10 @@ class Group:
         self._fingerprint = fingerprint_of_inputs(name, self._inputs)
         if recorded and is_reordered(recorded, journal.leased.stored_fingerprint(self._fingerprint)):
             journal.leased.hold_back(
-                f"{name!r} has the same items as in an earlier run, but in another order. Sort the items, "
-                "or take them from the handler's input or from a step's result"
+                Rule.DETERMINISM.cited(
+                    f"{name!r} has the same items as in an earlier run, but in another order",
+                    "Sort the items, or take them from the handler's input or from a step's result",
+                )
             )
         self._basis = self._runtime.basis_in(journal.branch())
         self._runtime.matcher.compare(

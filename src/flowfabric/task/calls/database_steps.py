@@ -12,6 +12,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric.codec import Undecodable
+from flowfabric.core.contract import type_misfit
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.branches import Try
@@ -157,7 +158,7 @@ class DatabaseStep:
             return value_from_bytes(bytes(data), self._returns)
         except Undecodable as error:
             self._runtime.leased.hold_back(
-                f"the stored result of {self._name!r} does not fit its type: {error}"
+                type_misfit(f"the stored result of {self._name!r} does not fit its type: {error}")
             )
 
     def _tries(self) -> list[Try]:

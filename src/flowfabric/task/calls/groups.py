@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.core.contract import Rule
 from flowfabric.core.order import Flag
 from flowfabric.core.roles import GROUP_STOP_SUFFIX, JournalKey, Role
 from flowfabric.handlers import BoundCall, Handler
@@ -230,8 +231,11 @@ class Group:
         """Re-run a race whose winners an earlier run has recorded."""
         if max(winners) >= len(self._starts):
             self._runtime.leased.hold_back(
-                f"branch {max(winners)} won {self._path!r} in an earlier run, but the code no longer has "
-                "that branch"
+                Rule.NAMES.cited(
+                    f"branch {max(winners)} won {self._path!r} in an earlier run, but the code no "
+                    "longer has that branch",
+                    "Raise version=, and keep the old path under `if task.version`",
+                )
             )
         for index, member in enumerate(self._members):
             member.has_won, member.has_lost = index in winners, index not in winners

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.suspensions import Choice, Prompt
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import ACTIONS, JournalKey, Role, full_name_of, is_in_step, role_of, split
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.journal.entries import attachment_key
@@ -207,8 +208,10 @@ class Question:
                 return False
             if has_continued or last.changes or last.other not in ("", other):
                 log.warning(
-                    "the question %r differs from run to run, so its original text is kept. Build the text "
-                    "only from the handler's input and the results of steps",
+                    Rule.DETERMINISM.cited(
+                        "the question %r differs from run to run, so its original text is kept",
+                        "Build the text only from the handler's input and the results of steps",
+                    ),
                     self._name,
                 )
                 await self._note(replace(last, is_volatile=True))

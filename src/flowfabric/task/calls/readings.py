@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.codec import Undecodable, decode_result
 from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
+from flowfabric.core.contract import type_misfit
 from flowfabric.core.roles import Role, owner_of, role_of
 from flowfabric.task.journal.entries import attachment_key
 
@@ -52,7 +53,7 @@ async def inputs(runtime: Runtime, expected: Any) -> dict[str, Any]:
             )
         except Undecodable as error:
             runtime.leased.hold_back(
-                f"the result of upstream member {upstream.name!r} does not fit its type: {error}"
+                type_misfit(f"the result of upstream member {upstream.name!r} does not fit its type: {error}")
             )
         runtime.matcher.note_received(results[upstream.name], expected)
     return results

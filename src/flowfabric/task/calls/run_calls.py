@@ -28,6 +28,7 @@ from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.core.coded_payloads import MARKER
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.event_loop import running_loop
@@ -384,7 +385,12 @@ class JournalledCalls:
             with unknown_words_kept():
                 return msgspec.msgpack.decode(data, type=returns), recorded.ended_at
         except msgspec.DecodeError:
-            journal.leased.hold_back(f"this release cannot read the recorded result of {entry.name!r}")
+            journal.leased.hold_back(
+                Rule.NAMES.cited(
+                    f"this release cannot read the recorded result of {entry.name!r}",
+                    "Deploy the version of FlowFabric that has recorded it",
+                )
+            )
 
 
 class RepeatableSender(Sender):

@@ -33,6 +33,7 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
     validate_suspend,
 )
+from flowfabric.core.contract import type_misfit
 from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.engine.ids import new_suspension_id
@@ -137,7 +138,7 @@ async def wait_for_signal(
                         return await _kept(runtime, call, entry, accepted, payload_type)
                 if has_type_changed(entry, schema):
                     runtime.leased.hold_back(
-                        f"the answer to {name!r} does not fit its type any more: {error}"
+                        type_misfit(f"the answer to {name!r} does not fit its type any more: {error}")
                     )
                 log.warning("the invalid answer to %r is set aside, and the wait continues: %s", name, error)
                 unreadable = unreadable_signal(entry, error)

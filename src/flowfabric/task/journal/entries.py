@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import (
@@ -14,7 +14,7 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.core.contract import shown_call
+from flowfabric.core.contract import Rule, shown_call, type_misfit
 from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role, unescape
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
@@ -75,7 +75,12 @@ class Entries:
         entry = self.recorded.get(journal_key)
         if entry is not None and (entry.role != role if entry.role else entry.kind is not KINDS[role]):
             recorded = entry.role or entry.kind
-            self.leased.hold_back(f"{journal_key[0]!r} is a {role}, and the journal has a {recorded} there")
+            self.leased.hold_back(
+                Rule.NAMES.cited(
+                    f"{journal_key[0]!r} is a {role}, and the journal has a {recorded} there",
+                    "Restore the old call, and give the new one another name",
+                )
+            )
         return entry
 
     def count(self, journal_key: JournalKey, role: Role) -> int:
@@ -110,13 +115,19 @@ class Entries:
         entry = self.recorded.get(journal_key)
         return shown_call(unescape(self.full_names.get(name) or (entry and entry.full_name) or name), ordinal)
 
+    def hold_back_for(self, journal_key: JournalKey) -> Callable[[str], NoReturn]:
+        """Return the function that holds the run back if a call's stored exception cannot be used."""
+        leased, call = self.leased, self.shown(journal_key)
+        remedy = f"Keep the exception's class importable, or catch the exception inside the step {call}"
+        return lambda problem: leased.hold_back(Rule.NAMES.cited(problem, remedy))
+
     def value_of(self, entry: JournalEntry, returns: Any) -> Any:
         """Decode a recorded value. If the value has the wrong type, the execution is held back."""
         try:
             value = step_value(entry, returns)
         except Undecodable as error:
             self.leased.hold_back(
-                f"the recorded result of step {entry.name!r} does not fit its type: {error}"
+                type_misfit(f"the recorded result of step {entry.name!r} does not fit its type: {error}")
             )
         if self.recorded:
             self.checks.note_received(value, returns, (entry.name, entry.ordinal))

@@ -7,6 +7,7 @@ import hashlib
 import logging
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from flowfabric.core.contract import Rule
 from flowfabric.core.order import Event, Splice, decode_splice, encode_splice
 from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
 from flowfabric.reruns.order import Change, Order
@@ -231,8 +232,11 @@ class GateLog:
         assert failure.stored_at is not None
         if failure.stored.lost:
             log.warning(
-                "the %s of step %r is stored without %s; "
-                "if a later run uses any of the missing data, the execution is held back",
+                Rule.DETERMINISM.cited(
+                    "the %s of step %r is stored without %s; if a later run uses any of the missing "
+                    "data, the execution is held back",
+                    "Read such data inside the step",
+                ),
                 type(failure.error).__qualname__,
                 failure.journal_key[0],
                 ", ".join(failure.stored.lost),

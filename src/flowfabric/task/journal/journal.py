@@ -643,7 +643,7 @@ class JournalCall(Call):
             # If compensations lie beyond the error, the rollback must wait for code that can rebuild it.
             is_needed = entry is not None and journal.compensations.has_unreached
             error = (
-                error_of(stored, function, journal.leased.hold_back)
+                error_of(stored, function, journal.hold_back_for(journal_key))
                 if is_needed
                 else rebuilt(stored, function)
             )
@@ -652,7 +652,7 @@ class JournalCall(Call):
             if stored.cancelled_after_ms is not None:
                 await self.expect_cancellation(stored.cancelled_after_ms)
                 return
-            error = error_of(stored, function, journal.leased.hold_back)
+            error = error_of(stored, function, journal.hold_back_for(journal_key))
         else:
             return
         self.ended_at(failed_at, math.inf, is_wait=False)

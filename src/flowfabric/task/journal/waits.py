@@ -33,6 +33,7 @@ from flowfabric.contracts.suspensions import (
     SuspendExecutionArgs,
     SuspensionReasonCode,
 )
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import INTERRUPTION_NAME, Role
 from flowfabric.core.topics import children_topic, ended_topic, execution_topic
 from flowfabric.engine.ids import new_suspension_id
@@ -500,8 +501,11 @@ class Waits:
         """Record and return the time at which to resume a handler whose busy branches are interrupted."""
         count = self._interruption_count()
         log.warning(
-            "the handler of %s is suspended while %s is still running outside a step; "
-            "that code will start again, so put it into a step",
+            Rule.DETERMINISM.cited(
+                "the handler of %s is suspended while %s is still running outside a step; that "
+                "code will start again",
+                "Put it into a step",
+            ),
             self._journal.claim.execution_id,
             ", ".join(interrupted),
         )

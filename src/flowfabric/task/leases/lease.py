@@ -267,10 +267,11 @@ class Lease:
 
     def storable(self, reason: str, cause: BaseException | None) -> str:
         """Return a reason for a hold-back without its cause's message, if that may quote a hidden value."""
-        if not (self.hides_values and may_quote_value(cause) and reason.endswith(str(cause))):
+        quoted = str(cause).removesuffix(".") if self.hides_values and may_quote_value(cause) else ""
+        if not (quoted and quoted in reason):
             return reason
         log.warning("%s cannot read a value: %s", self.claim.execution_id, reason)
-        return reason.removesuffix(str(cause)) + WITHHELD
+        return reason.replace(quoted, WITHHELD)
 
     def finish(self) -> None:
         """Record that the handler function has returned or raised."""

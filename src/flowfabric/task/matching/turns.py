@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.core import roles
+from flowfabric.core.contract import Rule
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -151,4 +152,9 @@ class Turns:
 
     def _hold_back(self, journal_key: JournalKey, problem: str) -> None:
         name = roles.unescape(self._journal.full_names.get(journal_key[0], journal_key[0]))
-        self._journal.leased.hold_back(f"the tool call {name!r} {problem}. {_CAUSE}")
+        self._journal.leased.hold_back(
+            Rule.NAMES.cited(
+                f"the tool call {name!r} {problem}. {_CAUSE}",
+                "Restore them, or raise version= and keep the old agent under `if task.version`",
+            )
+        )

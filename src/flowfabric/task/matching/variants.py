@@ -21,6 +21,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
 
 from flowfabric.contracts.journal import FORMAT_5, ChangedCall
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import JournalKey, Role
 from flowfabric.reruns.branches import Try, current_tries
 from flowfabric.reruns.calls import engine_code
@@ -194,9 +195,12 @@ class Variants:
     def _hold_back(self, name: str, group: _Group, traits: Traits) -> NoReturn:
         names = ", ".join(sorted(_names(_differences([*group.traits, *group.numbers, traits]))))
         self._journal.leased.hold_back(
-            f"the handler's own threads have made calls {name!r} that differ only in: {names}. It is "
-            "unknown which recorded result belongs to which call. Restore the earlier values, or make the "
-            "calls with task.map and replay the execution from the start"
+            Rule.TASKS.cited(
+                f"the handler's own threads have made calls {name!r} that differ only in: {names}. "
+                "It is unknown which recorded result belongs to which call",
+                "Restore the earlier values, or make the calls with task.map and replay the "
+                "execution from the start",
+            )
         )
 
 

@@ -113,19 +113,19 @@ class JournalGuard:
         if (other := self._misdelivered.get(current, journal_key)) != journal_key:
             if self._correction is not None:
                 self._correction.require_trusted(other)
-            return (
-                f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was recorded with, "
-                "and the latter now has different arguments. Make the calls in the same order in every run: "
-                "sort any set that you iterate over, and take the items from the handler's input or from a "
-                "step's result"
+            return Rule.DETERMINISM.cited(
+                f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was "
+                "recorded with, and the latter now has different arguments",
+                "Make the calls in the same order in every run: sort any set that you iterate "
+                "over, and take the items from the handler's input or from a step's result",
             )
         if recorded:
             self._misdelivered[recorded] = journal_key
         if recorded and self._is_other_pick(journal_key, recorded, arguments, digest):
-            return (
-                f"{self._shown(journal_key)} is given another item of a set than it was recorded with, "
-                "because the order of a set differs between processes. Sort the set before you iterate "
-                "over it or pick from it"
+            return Rule.DETERMINISM.cited(
+                f"{self._shown(journal_key)} is given another item of a set than it was recorded "
+                "with, because the order of a set differs between processes",
+                "Sort the set before you iterate over it or pick from it",
             )
         return ""
 

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import JournalKey, Role, shown_parts, split
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
@@ -170,10 +171,13 @@ class FailedCleanups:
                 return self._take(doubtful, repetition), count
         elif doubtful is not None or self._is_extra(call):
             journal.leased.hold_back(
-                f"an earlier attempt went on after a failure and made the call "
-                f"{shown_parts(journal.full_names.get(name, name))[1]!r}. The failure has gone, and it is "
-                "unknown whether this use of the name is that call again. Give each use plain arguments "
-                "that name its item and stay the same, or a name of its own if it must run again"
+                Rule.ARGUMENTS.cited(
+                    "an earlier attempt went on after a failure and made the call "
+                    f"{shown_parts(journal.full_names.get(name, name))[1]!r}. The failure has gone, "
+                    "and it is unknown whether this use of the name is that call again",
+                    "Give each use plain arguments that name its item and stay the same, or a name of "
+                    "its own if it must run again",
+                )
             )
         return (name, count), count + 1
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from flowfabric.core.contract import Rule
 from flowfabric.core.roles import JournalKey, Role, shown_parts
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.step_values import NO_RESULT
@@ -22,12 +23,12 @@ if TYPE_CHECKING:
     from flowfabric.task.matching.leftovers.index import Alike, LineIndex
     from flowfabric.task.matching.leftovers.log import Leftover, LeftoverLog, Line
 
-_ALIKE: Final = (
-    "its calls look alike. Give each call a plain argument that names its item, or a name of its own"
+_ALIKE: Final = Rule.ARGUMENTS.cited(
+    "its calls look alike", "Give each call a plain argument that names its item, or a name of its own"
 )
-_UNMEASURED: Final = (
-    "it has other values now, which may have changed by themselves. Take clocks and random numbers from a "
-    "step, or give the call another name if it must run again"
+_UNMEASURED: Final = Rule.RETRIES.cited(
+    "it has other values now, which may have changed by themselves",
+    "Take clocks and random numbers from a step, or give the call another name if it must run again",
 )
 
 
