@@ -24,7 +24,7 @@ async def scripted_model(messages, info):
             yield f"{word} "
 
 
-ff = FlowFabric()
+ff = FlowFabric(strict=True)
 agent = Agent(
     FunctionModel(stream_function=scripted_model),  # or the name of a real model
     name="support",

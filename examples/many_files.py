@@ -7,7 +7,7 @@ from pathlib import Path
 
 from flowfabric import Fatal, FlowFabric, Task
 
-ff = FlowFabric()
+ff = FlowFabric(strict=True)
 
 
 def list_files(folder: str) -> list[str]:

@@ -5,7 +5,7 @@ import logging
 
 from flowfabric import Fatal, FlowFabric, RunFailed, Task
 
-ff = FlowFabric()
+ff = FlowFabric(strict=True)
 
 
 async def book(service: str, city: str) -> str:

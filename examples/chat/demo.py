@@ -29,7 +29,8 @@ def choose_provider() -> OpenAIProvider:
     return OpenAIProvider(base_url=f"http://127.0.0.1:{stand_in.start().server_port}/v1", api_key="unused")
 
 
-ff = FlowFabric(codec=Offload("chat-blobs"))  # values above 256 KiB, such as a long history, become files
+# Values above 256 KiB, such as a long history, become files.
+ff = FlowFabric(codec=Offload("chat-blobs"), strict=True)
 agent = Agent(
     OpenAIChatModel(os.environ.get("CHAT_MODEL", "gpt-5"), provider=choose_provider()),
     name="support",

@@ -13,10 +13,11 @@ from flowfabric.codec import Encrypt, Offload
 log = logging.getLogger("pipeline")
 
 ff = FlowFabric(
+    strict=True,
     codec=[
         Encrypt({"first": bytes.fromhex(os.environ["PIPELINE_KEY"])}),
         Offload(os.environ["PIPELINE_BLOBS"]),
-    ]
+    ],
 )
 
 

@@ -154,7 +154,7 @@ class Trial:
             self.faults.append(f"the compensation ran {len(self.undone)} times")
 
     def app(self):
-        ff, program = FlowFabric(), self.program
+        ff, program = FlowFabric(strict=True), self.program
 
         @ff.handler
         async def child(at: str) -> str:

@@ -113,6 +113,7 @@ def deployment(trial, version=1, fits=True):
         dependencies=[Depends(name_run)],
         carry={"pairs.tenant": tenant},
         codec=EncryptClassified(),
+        strict=True,
     )
     register(
         "main",

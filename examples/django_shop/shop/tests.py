@@ -13,7 +13,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def sim():
-    with simulate(ff, now=datetime(2027, 1, 8, tzinfo=UTC)) as simulation:
+    with simulate(ff, now=datetime(2027, 1, 8, tzinfo=UTC), strict=True) as simulation:
         yield simulation
 
 

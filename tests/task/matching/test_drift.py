@@ -333,3 +333,37 @@ async def test_a_strict_app_holds_a_renamed_step_back_without_a_version(simulati
         await sim.deploy(named("charge"))
         await run.result()
     assert charges == [1]
+
+
+@everywhere
+@pytest.mark.parametrize(
+    "cache", [{}, {"journal_cache_mb": 1, "journal_cache_min_entries": 0}], ids=["plain", "cached"]
+)
+async def test_a_waived_run_continues_as_in_an_ordinary_app(simulating, cache):
+    ff = app_with(stamp, strict=True)
+    async with simulating(ff, **cache) as sim:
+        run = await ff.submit("job")
+        await sim.settle()
+        await sim.outage(130)
+        assert await ff.runs(held_back=True).count() == 1
+        await run.waive()
+        await run.result()
+        assert (ff.effects, await drift_of(sim, run)) == (["last"], [("stamp", 0)])
+
+
+@pytest.mark.parametrize("fault", ["a swap", "a versioned rename"])
+async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simulating, fault):
+    items = ["a", "b"]
+
+    async def body(task):
+        for item in items:
+            await task.step("send" if fault == "a swap" else items[0], use, item)
+
+    ff = app_with(body, strict=True, handler={"version": 1})
+    async with simulating(ff) as sim:
+        run = await ff.submit("job")
+        await sim.settle()
+        items.reverse()
+        await sim.advance(61)
+        with pytest.raises(errors.ExecutionNotEligible, match="ordinary app would hold the run back too"):
+            await run.waive()
