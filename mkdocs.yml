@@ -40,6 +40,7 @@ nav:
       - Overview: index.md
       - tutorial.md
       - how-it-works.md
+      - contract.md
       - coming-from.md
   - Writing handlers:
       - handlers.md
