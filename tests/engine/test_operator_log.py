@@ -114,6 +114,7 @@ NO_ACTS: Final = {
     "reconcile_quota_counters": BY_THE_ENGINE,
     "release_admission": BY_THE_ENGINE,
     "resolve_dependency": BY_THE_ENGINE,
+    "read_hash_seed": "it only reads, and reading commits nothing",
     "read_waitpoint_token": "it only reads, and reading commits nothing",
     "record_spend": SPENDING,
     "release_budget": SPENDING,

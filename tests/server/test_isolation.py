@@ -36,8 +36,8 @@ from tests.server.tenants import (
 
 NOBODYS = "33333333-2222-4333-8444-555555555555"
 EVERYTHING = tuple(Role)
-VARIES = re.compile(r"\b1[0-9]{12}\b|\{fp:\d+\}")
-"""Times, and partitions: that of a flow follows from its id."""
+VARIES = re.compile(r'\b1[0-9]{12}\b|\{fp:\d+\}|"seed":\d+')
+"""Times, each store's hash seed, and partitions: that of a flow follows from its id."""
 
 CREATES = {
     "create_execution",
@@ -113,6 +113,7 @@ BLIND = {
     "list_workers",
     "ping",
     "read_budget_history",
+    "read_hash_seed",
     "resolve_execution_flow_id",
     "rotate_waitpoint_hmac_secret",
     "rotate_waitpoint_hmac_secret_all",

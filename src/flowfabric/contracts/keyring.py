@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -13,6 +13,9 @@ from flowfabric.contracts.ids import Amount, TimestampMs
 from flowfabric.contracts.limits import NAME_CHARS_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.errors import InvalidGraceMs, InvalidKid, InvalidSecretHex
+
+HASH_SEED_MAX: Final = 2**32 - 1
+"""The largest ``PYTHONHASHSEED`` that Python accepts."""
 
 _HEX_PAIRS = re.compile(r"(?:[0-9a-fA-F]{2})+")
 _SEED_HEX_DIGITS = 64
@@ -169,6 +172,19 @@ class WaitpointHmacKids(Value):
 
 class ListWaitpointHmacKidsArgs(Command[WaitpointHmacKids]):
     """List the ids of the waitpoint signing keys."""
+
+
+class HashSeed(Value):
+    """The store's ``PYTHONHASHSEED``, or None until it has a signing key. Printing redacts the seed."""
+
+    seed: Annotated[int, Meta(ge=1, le=HASH_SEED_MAX)] | None = None
+
+    def __repr__(self) -> str:
+        return "HashSeed(<REDACTED>)"
+
+
+class ReadHashSeedArgs(Command[HashSeed]):
+    """Read the secret hash seed that the store's workers share, so that they agree on the order of sets."""
 
 
 def _check_rotation(kid: str, secret_hex: str, grace_ms: int) -> None:

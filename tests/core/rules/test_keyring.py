@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from flowfabric import errors
 from flowfabric.contracts.keyring import (
     ListWaitpointHmacKidsArgs,
+    ReadHashSeedArgs,
     RotateWaitpointHmacSecretAllArgs,
     RotateWaitpointHmacSecretAllEntry,
     RotateWaitpointHmacSecretArgs,
@@ -21,7 +22,7 @@ from flowfabric.contracts.keyring import (
     VerifyingKid,
     WaitpointHmacKids,
 )
-from flowfabric.core.records import KEYRING_ID, Keyring
+from flowfabric.core.records import KEYRING_ID, Keyring, SigningKey
 from tests.core.harness import Rulebook
 from tests.core.waits import OTHER_SECRET_HEX, SECRET_HEX, seed
 
@@ -38,6 +39,27 @@ def kids(book: Rulebook) -> WaitpointHmacKids:
 
 def ring(book: Rulebook) -> Keyring:
     return book.get(Keyring, KEYRING_ID)
+
+
+def test_a_store_without_a_key_has_no_hash_seed(book):
+    with book.unchanged():
+        assert book.run(ReadHashSeedArgs()).seed is None
+
+
+def test_the_hash_seed_outlives_the_first_key_and_is_never_printed(book):
+    seed(book)
+    first = book.run(ReadHashSeedArgs())
+    for kid in ("k2", "k3", "k4"):
+        rotate(book, kid, OTHER_SECRET_HEX, grace_ms=0)
+        book.now += 1
+        assert book.run(ReadHashSeedArgs()) == first
+    assert ring(book).keys[0].kid != "k1"
+    assert str(first.seed) not in f"{first} {ring(book)}"
+
+
+def test_the_hash_seed_depends_on_the_secret_and_is_the_same_in_every_release():
+    keys = [SigningKey(kid="k1", secret=secret, installed_at=1) for secret in (b"a", b"b")]
+    assert [Keyring(current_kid="k1", keys=(key,)).hash_seed for key in keys] == [2096846805, 550507486]
 
 
 @pytest.mark.scenario("HMAC-018")

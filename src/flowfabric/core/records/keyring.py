@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from flowfabric.contracts.keyring import HASH_SEED_MAX
 from flowfabric.core.records.base import Record
 
 
@@ -46,6 +47,11 @@ class Keyring(Record):
     retired: tuple[RetiredKey, ...] = ()
     kept_store_id: str = ""
     """The store's id, from the first rotation on. Until then, it follows from the oldest key."""
+    kept_hash_seed: int = 0
+    """The hash seed, kept in the same way."""
+
+    def __repr__(self) -> str:
+        return f"Keyring(current_kid={self.current_kid!r}, keys={self.keys!r})"
 
     @property
     def store_id(self) -> str:
@@ -53,6 +59,13 @@ class Keyring(Record):
         key = self.keys[0]
         message = f"flowfabric/store/1 {key.installed_at}".encode()
         return self.kept_store_id or hmac.digest(key.secret, message, "sha256")[:16].hex()
+
+    @property
+    def hash_seed(self) -> int:
+        """The workers' secret ``PYTHONHASHSEED``. It never changes, and is not 0, which means no seed."""
+        key = self.keys[0]
+        digest = hmac.digest(key.secret, f"flowfabric/hash-seed/1 {key.installed_at}".encode(), "sha256")
+        return self.kept_hash_seed or int.from_bytes(digest) % HASH_SEED_MAX + 1
 
     @property
     def identity(self) -> str:

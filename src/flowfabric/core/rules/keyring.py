@@ -17,7 +17,9 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.keyring import (
+    HashSeed,
     ListWaitpointHmacKidsArgs,
+    ReadHashSeedArgs,
     RotateWaitpointHmacSecretArgs,
     RotateWaitpointHmacSecretOutcome,
     SecretAlreadySeeded,
@@ -86,6 +88,13 @@ def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
     return WaitpointHmacKids(current_kid=ring.current_kid, verifying=tuple(verifying))
 
 
+@rule(ReadHashSeedArgs, subject=no_subject, reads=keyring_key)
+def read_hash_seed(work: Work, args: ReadHashSeedArgs) -> HashSeed:
+    """Return the hash seed, which the first signing key determines."""
+    ring = keyring(work)
+    return HashSeed(seed=None if ring is None else ring.hash_seed)
+
+
 @rule(RotateWaitpointHmacSecretArgs, subject=keyring_subject)
 def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWaitpointHmacSecretOutcome:
     """Make another key the signing key. The previous key still verifies tokens during its grace period."""
@@ -100,7 +109,7 @@ def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWait
     if kid == ring.current_kid:
         return SecretUnchanged(kid=kid)
     ring = work.edit(ring)
-    ring.kept_store_id = ring.store_id
+    ring.kept_store_id, ring.kept_hash_seed = ring.store_id, ring.hash_seed
     previous_kid = ring.current_kid
     expired = [key for key in ring.keys if key.kid != kid and not verifies(key, work.now)]
     retired = (*ring.retired, *(RetiredKey(key.kid, _secret_digest(key.kid, key.secret)) for key in expired))

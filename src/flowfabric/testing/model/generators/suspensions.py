@@ -19,6 +19,7 @@ from flowfabric.contracts.conditions import (
 from flowfabric.contracts.executions import CancelExecutionArgs
 from flowfabric.contracts.keyring import (
     ListWaitpointHmacKidsArgs,
+    ReadHashSeedArgs,
     RotateWaitpointHmacSecretAllArgs,
     RotateWaitpointHmacSecretArgs,
     SeedWaitpointHmacSecretArgs,
@@ -108,6 +109,11 @@ def rotate_waitpoint_hmac_secret_all(draw: Draw) -> RotateWaitpointHmacSecretAll
     return RotateWaitpointHmacSecretAllArgs(
         new_kid=kid, new_secret_hex=SECRETS[kid], grace_ms=draw.pick((1_000, 2 * TTL_MS))
     )
+
+
+@generator(ReadHashSeedArgs)
+def read_hash_seed(draw: Draw) -> ReadHashSeedArgs:
+    return ReadHashSeedArgs()
 
 
 @generator(ListWaitpointHmacKidsArgs)
