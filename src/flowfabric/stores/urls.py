@@ -193,6 +193,32 @@ def require_store(url: str) -> None:
         )
 
 
+async def store_exists(url: str) -> bool:
+    """Return whether a store has been created. Opening it would create it.
+
+    Raises:
+        InvalidInput: the URL is not a valid store URL.
+        StoreError: the store cannot be read, or was written by a newer FlowFabric version.
+    """
+    store, scheme = store_for(url), url.partition("://")[0]
+    if scheme in VALKEY_SCHEMES:
+        from flowfabric.stores import valkey
+
+        return await valkey.exists(cast("ValkeyStore", store).settings)
+    migrations: Sequence[SqliteMigration | PostgresMigration]
+    if scheme in POSTGRES_SCHEMES:
+        from flowfabric.stores import postgres
+
+        migrations = await postgres.pending(cast("PostgresStore", store).settings)
+    elif (path := _file_path(url)) is not None and await asyncio.to_thread(Path(path).exists):
+        from flowfabric.stores import sqlite
+
+        migrations = await asyncio.to_thread(sqlite.pending, path)
+    else:
+        return False
+    return all(migration.number > 1 for migration in migrations)
+
+
 def pending_migrations(url: str) -> tuple[str, ...]:
     """Return the migrations that the store still needs, oldest first, without applying them."""
     require_store(url)

@@ -299,6 +299,17 @@ def _require_layout(layout: int, shards: int, settings: Settings) -> None:
         )
 
 
+async def exists(settings: Settings) -> bool:
+    """Return whether the server has a store with this prefix.
+
+    Raises:
+        StoreError: as for ``pending``.
+    """
+    with closing(Client(settings)) as client:
+        client.open()
+        return await _read_layout(client) is not None
+
+
 async def pending(settings: Settings) -> tuple[str, ...]:
     """Describe this version's Lua library if the server lacks it, and the store's upgrade if it needs one.
 
