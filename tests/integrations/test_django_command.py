@@ -12,6 +12,7 @@ import pytest
 
 from flowfabric import sync
 from tests import postgres
+from tests.cli.seeds import seed_of
 from tests.ports import free_port
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.slow, pytest.mark.realtime]
@@ -141,6 +142,17 @@ def test_the_other_workers_set_django_up_in_their_processes(site, words):
     variables = {} if "manage.py" in words else {"DJANGO_SETTINGS_MODULE": "site_settings"}
     with site.running(*words.split(), **variables) as ff:
         assert ff.submit("train").result(60) == ["archive_letter", True]
+
+
+@pytest.mark.parametrize("command", ["flowfabric_worker", "flowfabric worker"])
+def test_a_worker_has_the_stores_hash_seed_whatever_the_settings_module_changes(site, command):
+    site.edit("@ff.handler(v", "@ff.handler\ndef hashed() -> str: return str(hash('a'))\n@ff.handler(v")
+    with (site.folder / "site_settings.py").open("a") as file:
+        file.write("import os; os.chdir('archive'); os.environ['PYTHONHASHSEED'] = os.environ.pop('LATE')")
+    with site.running("./manage.py", *command.split(), PYTHONHASHSEED="", LATE="7") as ff:
+        seed = seed_of(site.url)
+        expected = site.run("-c", "print(hash('a'))", PYTHONHASHSEED=seed).stdout.strip()
+        assert ff.submit("hashed").result(60) == expected
 
 
 @pytest.mark.server

@@ -96,7 +96,10 @@ def test_only_the_process_pool_has_pipes_that_pickle() -> None:
         for path in sources_with("multiprocessing")
         if "multiprocessing" in imported(ast.parse(path.read_text(encoding="utf-8")))
     ]
-    assert users == [ROOT / "src" / "flowfabric" / "task" / "processes.py"]
+    restart, pool = (ROOT / "src" / "flowfabric" / name for name in ("cli/restart.py", "task/processes.py"))
+    assert sorted(users) == [restart, pool]
+    imports = [line for line in restart.read_text(encoding="utf-8").splitlines() if "multiprocessing" in line]
+    assert imports == ["from multiprocessing import active_children, parent_process"]
 
 
 @pytest.mark.slow

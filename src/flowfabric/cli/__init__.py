@@ -42,11 +42,19 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
 
     def run_verb() -> int:
         with loading():
-            from flowfabric.cli.session import run
             from flowfabric.cli.settings import applied_settings
-
-            verb = getattr(import_module(module), name)
         with applied_project(arguments, project), applied_settings(arguments):
+            with loading():
+                # A restart repeats all imports, so this comes before those of the engine and the worker.
+                if arguments.verb == "worker" and arguments.owns_process:
+                    from flowfabric.cli.hash_seed import HashSeedAdoption
+
+                    arguments.seed_adoption = HashSeedAdoption(arguments.verb, arguments.settings.file)
+                    if project is None:
+                        arguments.seed_adoption.before_import(arguments.url, arguments.namespace)
+                from flowfabric.cli.session import run
+
+                verb = getattr(import_module(module), name)
             if "key_choice" in arguments and arguments.key is not None:
                 from flowfabric.cli.run_keys import run_with_key
 

@@ -61,6 +61,8 @@ def work(arguments: Namespace) -> int:
     place = arguments.url_given or app.url, arguments.namespace_given or app.namespace
     is_moved = place != (app.url, app.namespace)
     app._relocate(*place)  # noqa: SLF001
+    if arguments.owns_process:
+        arguments.seed_adoption.after_import(app)
     forced_exit = ForcedExit()
     try:
         with preparing(partial(_relocate, arguments.app, *place)) if is_moved else nullcontext():

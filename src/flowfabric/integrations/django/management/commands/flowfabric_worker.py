@@ -6,6 +6,7 @@ from typing import Any
 import django
 from django.core.management import BaseCommand, CommandError
 
+from flowfabric.cli.hash_seed import HashSeedAdoption
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import FlowFabricError
 from flowfabric.integrations.django.backend import FlowFabricBackend
@@ -55,8 +56,10 @@ class Command(BaseCommand):
             raise CommandError("There are no tasks. Declare them in the tasks.py module of an installed app.")
         every_lane = backend.queues | {handler.lane for handler in handlers.values()}
         lanes = options["queues"].split(",") if options["queues"] else sorted(every_lane)
-        self.stdout.write(f"Queues: {', '.join(lanes)}. Tasks: {', '.join(sorted(handlers))}.")
         try:
+            if self._called_from_command_line:
+                HashSeedAdoption("flowfabric_worker").after_import(backend.ff._app)  # noqa: SLF001
+            self.stdout.write(f"Queues: {', '.join(lanes)}. Tasks: {', '.join(sorted(handlers))}.")
             backend.ff.run_worker(
                 handle_signals=True,
                 lanes=tuple(lanes),

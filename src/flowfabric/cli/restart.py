@@ -1,0 +1,107 @@
+"""Restarting the command in the same process, with ``exec``.
+
+The process keeps its id and its standard streams, so a supervisor notices nothing. The new interpreter gets
+the original environment and working directory, because the application will repeat its changes to them.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field
+from multiprocessing import active_children, parent_process
+from pathlib import Path
+from typing import Final, NoReturn
+
+from flowfabric.cli.exits import REFUSED
+
+EXIT_FUNCTIONS_S: Final = 5.0
+"""How long the application's ``atexit`` functions may take. After that, the restart cuts them short."""
+
+_NAME_VARIABLE: Final = "_FLOWFABRIC_PROCESS_NAME"
+_NAME_FILE: Final = Path("/proc/self/comm")
+_ENVIRONMENT_FILE: Final = Path("/proc/self/environ")
+
+
+@dataclass(frozen=True)
+class ProcessStart:
+    """The environment and the working directory with which this process was started."""
+
+    environment: dict[str, str] = field(repr=False)
+    folder: Path
+
+    @classmethod
+    def read(cls) -> ProcessStart:
+        """Read both. Call this early: not every system can tell them once the application has run."""
+        return cls(_original_environment(), _original_folder())
+
+    def restart(self, variables: dict[str, str], *, remedy: str) -> NoReturn:
+        """Clean up as at an exit, and run the command line again with additional environment variables.
+
+        If ``exec`` fails, print the reason and ``remedy``, and exit: the cleanup cannot be undone.
+        """
+        environment = self.environment | variables
+        with suppress(OSError):
+            environment[_NAME_VARIABLE] = os.fsdecode(_NAME_FILE.read_bytes()).removesuffix("\n")
+        only_once = threading.Lock()
+
+        def replace_process() -> NoReturn:
+            only_once.acquire()
+            try:
+                for child in active_children():
+                    child.terminate()
+                for stream in (sys.stdout, sys.stderr):
+                    with suppress(AttributeError, OSError, ValueError):  # it is missing or closed
+                        stream.flush()
+                os.chdir(self.folder)
+                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606
+            except Exception as error:  # noqa: BLE001 - an audit hook may raise anything
+                print(f"error: the process could not restart: {error}. {remedy}", file=sys.stderr, flush=True)
+            finally:
+                os._exit(REFUSED)
+
+        deadline = threading.Timer(EXIT_FUNCTIONS_S, replace_process)
+        deadline.daemon = True
+        deadline.start()
+        atexit._run_exitfuncs()  # noqa: SLF001 - no public way
+        replace_process()
+
+
+def restart_obstacle(command: str) -> str | None:
+    """Return why a restart would not simply run the subcommand ``command`` again, or None if it would."""
+    if os.name != "posix" or not os.access(sys.executable or "", os.X_OK):
+        return "this interpreter cannot be restarted"
+    words = sys.argv[1:]
+    is_own_command_line = command in words and sys.orig_argv[-len(words) :] == words
+    if not is_own_command_line or sys.argv[0] == "-" or parent_process() is not None:
+        return "it runs inside another program"
+    return None
+
+
+def restore_process_name() -> None:
+    """Give a restarted process the name by which ``top`` and ``pgrep`` knew it, instead of ``python``."""
+    if name := os.environ.pop(_NAME_VARIABLE, None):
+        with suppress(OSError):
+            _NAME_FILE.write_bytes(os.fsencode(name))
+
+
+def _original_environment() -> dict[str, str]:
+    """Return the environment from before ``sitecustomize`` and Django's settings ran, if Linux has it."""
+    with suppress(OSError):
+        entries = [os.fsdecode(entry).partition("=") for entry in _ENVIRONMENT_FILE.read_bytes().split(b"\0")]
+        # setproctitle overwrites this memory with padding.
+        if all(name and equals for name, equals, _ in entries[:-1]):
+            return {name: value for name, _, value in entries[:-1]}
+    return {name: value for name, value in os.environ.items() if name}
+
+
+def _original_folder() -> Path:
+    """Return the folder in which Python found a script such as ``manage.py``, or else the current one."""
+    typed = Path(sys.argv[0]).parts
+    found = Path(getattr(sys.modules["__main__"], "__file__", None) or "").parts
+    if len(found) > len(typed) and found[-len(typed) :] == typed:
+        return Path(*found[: -len(typed)])
+    return Path.cwd()
