@@ -33,7 +33,7 @@ def drift_message(call: str, count: int) -> str:
     """Return the message for ``count`` calls that have drifted, of which ``call`` is the first."""
     others = f" ({count:,} calls differ in all)" if count > 1 else ""
     return Rule.DETERMINISM.cited(
-        f"drift: unchanged code gives {call} other arguments than it was recorded with{others}",
+        f"unchanged code gives {call} other arguments than it was recorded with{others}",
         "Read clocks, random numbers and settings in steps, and sort sets",
     )
 

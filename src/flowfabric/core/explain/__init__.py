@@ -119,7 +119,7 @@ def _with_next_try(reason: Reason, facts: Facts, entry: JournalRecord) -> Reason
 
 def _with_drift(reason: Reason, name: str, ordinal: int, count: int) -> Reason:
     message = drift_message(shown_call(name, ordinal), count)
-    sentence = "" if message in reason.sentence else f"A re-run has found {message}."
+    sentence = "" if message in reason.sentence else f"The run has drifted: {message}."
     return replace(_extended(reason, sentence, drifted_calls=count), names=(*reason.names, name))
 
 

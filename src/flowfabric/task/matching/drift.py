@@ -44,7 +44,7 @@ class Drift:
     @property
     def reason(self) -> str:
         """The reason for which a strict app holds the run back."""
-        return drift_message(self._first, self._count)
+        return f"drift: {drift_message(self._first, self._count)}"
 
     @property
     def if_waived(self) -> str:
