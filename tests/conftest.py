@@ -11,6 +11,7 @@ from _pytest.runner import runtestprotocol
 from hypothesis import settings
 
 from flowfabric.cli import parser
+from flowfabric.worker import worker
 from tests import schemas
 from tests.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
 
@@ -40,9 +41,10 @@ def pytest_collection():
 
 
 def pytest_configure():
-    """Cache two functions that would take most of the time of thousands of tests."""
+    """Cache three functions that would take most of the time of thousands of tests."""
     starlette.routing.compile_path = cache(starlette.routing.compile_path)
     parser.build_parser = cache(parser.build_parser)
+    worker.release_of = cache(worker.release_of)  # it reads the status of every loaded module's file
 
 
 @pytest.hookimpl(tryfirst=True)

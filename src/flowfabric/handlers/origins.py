@@ -1,4 +1,4 @@
-"""The source files from which a handler comes, which are the roots of a worker's release."""
+"""The source files from which a handler comes, which are the roots of a worker's source digest."""
 
 from __future__ import annotations
 

@@ -150,10 +150,16 @@ class Runtime:
 
     @Part
     def _basis(self) -> int:
-        claim = self.claim
+        claim, code = self.claim, self._deployment
         if claim.journal_format < FORMAT_5:
             return 0
-        facts = self.journal.release, claim.execution_id, claim.input_revision, claim.state_revision
+        facts = (
+            code.source_digest,
+            code.version,
+            claim.execution_id,
+            claim.input_revision,
+            claim.state_revision,
+        )
         return digest_of("basis", facts)
 
     def basis_in(self, branch: Branch) -> int:

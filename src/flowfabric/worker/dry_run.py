@@ -82,13 +82,13 @@ async def dry_run(
     *,
     dependencies: Sequence[Dependency] = (),
     carried: CarriedVariables | None = None,
-    release: str = "",
+    source_digest: str = "",
     strict: bool = False,
 ) -> Finding | None:
     """Check whether these handlers can continue an execution. Return the problem, or None if they can.
 
     ``handlers`` must include a handler for the execution's kind. Code that does not fit the journal is a
-    problem in any app, and drift is one if ``strict`` is true and ``release`` has recorded the call.
+    problem in any app, and drift is one if ``strict`` is true and the same source has recorded the call.
 
     Raises:
         ExecutionNotFound: there is no such execution.
@@ -130,7 +130,8 @@ async def dry_run(
         namespace,
         Outage(),
         instance_id="check",
-        release=release,
+        release="",
+        source_digest=source_digest,
         strict=strict,
         holds_misfits=True,
         dependencies=dependencies,

@@ -67,6 +67,7 @@ class WorkerContext(NamedTuple):
     tracing: StepTracing | None
     store_logs: bool | None
     log_policy: LogPolicy
+    source_digest: str
     is_strict: bool
     holds_misfits: bool
     reruns_at_end: bool = False
@@ -215,6 +216,7 @@ class Invocation:
                 worker.tracing,
                 worker.is_strict if handler.strict is None else handler.strict,
                 worker.holds_misfits,
+                worker.source_digest,
             ),
             submissions=worker.submissions,
             processes=worker.processes,

@@ -1,8 +1,11 @@
-"""The release: a digest of the text of the code that a worker runs.
+"""The two digests that identify a worker's code.
 
-It covers the modules that define and register the handlers, every package that those import, and the
-installed libraries. Imports are read from the text, not from ``sys.modules``. So a module that is imported
-inside a function counts, and a worker, a web server and ``flowfabric check`` get the same digest.
+The *source digest* decides whether arguments have drifted. It covers the text of the modules that define and
+register the handlers, every package that those import, and the installed libraries. Imports are read from the
+text, not from ``sys.modules``. So a module that is imported inside a function counts, and a worker, a web
+server and ``flowfabric check`` get the same digest.
+
+The *release* also changes with every new copy of a loaded file, which may come with other settings or data.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import sys
 import sysconfig
 import zlib
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -27,7 +30,8 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.handlers.origins import SourceFile
 
-_IMPORT: Final = re.compile(r"from +(\w+)[\w.]* +import|import +([\w., ]+)")
+_IMPORT: Final = re.compile(r"""from +(\w+)[\w.]* +import|import(?: +|\w+\(\s*f?["'])([\w., ]+)""")
+"""An import statement, or a call such as ``import_module("plugins.mail")``."""
 _LOCAL_FILES: Final = (re.compile(rb"\n(?:\.\./|__editable__).*"), re.compile(rb"\.dist-info/.*"))
 """The lines of a wheel's ``RECORD`` for scripts, editable hooks and metadata, which contain local paths."""
 _THIS_PROCESS: Final = secrets.token_hex(8)
@@ -38,8 +42,21 @@ class _Text(NamedTuple):
     imports: frozenset[str]
 
 
-def release_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
-    """Return the release of these handlers. If one has no readable source, no other process has it."""
+@lru_cache(16)
+def release_of(kinds: frozenset[str]) -> str:
+    """Return a digest of the kinds, and of each loaded module's path, size and modification time."""
+    digest = hashlib.sha256(repr(sorted(kinds)).encode())
+    for path in sorted({getattr(module, "__file__", None) or "" for module in list(sys.modules.values())}):
+        try:
+            stat = Path(path).stat()
+        except OSError:  # The module is inside an archive, or its file has been deleted.
+            continue
+        digest.update(f"{path} {stat.st_size} {stat.st_mtime_ns}\n".encode(errors="replace"))
+    return digest.hexdigest()[:16]
+
+
+def source_digest_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
+    """Return the handlers' source digest. If one has no readable source, no other process has it."""
     parts = {_libraries()}
     own: set[SourceFile] = set()
     registering: set[SourceFile] = set()
@@ -50,8 +67,7 @@ def release_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
         own.update(filter(None, [source]))
         registering.update(callers)
 
-    # Django imports its settings by a name from the environment.
-    imports = {os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]}
+    imports = {name.partition(".")[0] for name in _django_modules()}
     for source in own | {source for source in registering if not _is_installed(source.path)}:
         path = Path(source.path)
         text = _text_of([path], path.parent)
@@ -66,6 +82,13 @@ def release_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
                 parts.add(text.digest)
                 imports |= text.imports
     return hashlib.sha256(ascii(sorted(parts)).encode()).hexdigest()[:16]
+
+
+def _django_modules() -> list[str]:
+    """Return the modules that Django imports by name: its settings and the installed apps."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    apps = registry.app_configs.values() if registry else ()
+    return [os.environ.get("DJANGO_SETTINGS_MODULE", ""), *(app.name for app in apps)]
 
 
 def _locations_of(name: str) -> list[str]:
@@ -99,8 +122,13 @@ def _python_folders() -> tuple[str, str]:
 def _package_at(root: Path) -> _Text:
     """Read a package or a module once, since a process keeps the code that it has imported."""
     files = [root] if root.is_file() else []
-    for folder, folders, names in os.walk(root):
-        folders[:] = [one for one in folders if one.isidentifier() and one != "node_modules"]
+    seen = set()
+    for folder, folders, names in os.walk(root, followlinks=True):
+        if (target := os.path.realpath(folder)) in seen:
+            folders.clear()
+            continue
+        seen.add(target)
+        folders[:] = sorted(one for one in folders if one.isidentifier() and one != "node_modules")
         files += [Path(folder, name) for name in names if name.endswith(".py")]
     return _text_of(sorted(files), root.parent)
 

@@ -94,6 +94,7 @@ class Runner:
         carried: CarriedVariables | None = None,
         store_logs: bool | None = None,
         log_policy: LogPolicy | None = None,
+        source_digest: str = "",
         strict: bool = False,
         holds_misfits: bool = False,
     ) -> None:
@@ -122,6 +123,7 @@ class Runner:
             tracing,
             store_logs,
             log_policy or LogPolicy(handlers.values()),
+            source_digest,
             strict,
             holds_misfits,
         )

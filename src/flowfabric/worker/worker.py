@@ -44,7 +44,7 @@ from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration
-from flowfabric.worker.release import release_of
+from flowfabric.worker.release import release_of, source_digest_of
 from flowfabric.worker.residents import CacheLimits
 from flowfabric.worker.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
@@ -100,7 +100,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     processes: Annotated[int, Meta(ge=1)] | None = None
     """The size of the process pool for work with ``process=True``. Defaults to one process per core."""
     release: str = ""
-    """An identifier of this deployment's code. If empty, a digest of the code's text is used."""
+    """An identifier of this deployment's code. If empty, a digest of the program's files is used."""
     journal_cache_mb: Annotated[int, Meta(ge=0)] = constants.DEFAULT_JOURNAL_CACHE_MB
     """The memory, in MiB, for the journals of long runs. 0 turns off this cache and resident handlers."""
     journal_cache_min_entries: Annotated[int, Meta(ge=0)] = constants.DEFAULT_JOURNAL_CACHE_MIN_ENTRIES
@@ -189,7 +189,7 @@ class Worker:
         self._kinds = frozenset(handlers) or NO_KINDS
         self._watches_timeouts = True
         self._claim_args = self._make_claim_args()
-        self._release = self.options.release or release_of(handlers)
+        self._release = self.options.release or release_of(self._kinds)
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
@@ -216,6 +216,7 @@ class Worker:
             store_logs=store_logs,
             log_policy=log_policy,
             strict=strict,
+            source_digest=self.options.release or source_digest_of(handlers),
             cache_limits=CacheLimits(
                 journal_bytes=self.options.journal_cache_mb << 20,
                 min_entries=self.options.journal_cache_min_entries,

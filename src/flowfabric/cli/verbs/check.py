@@ -21,7 +21,7 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.dry_run import Finding, dry_run
-from flowfabric.worker.release import release_of
+from flowfabric.worker.release import source_digest_of
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -46,7 +46,7 @@ def check(arguments: Namespace) -> int:
 async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
     checked = held_back = unchecked = 0
     other_kinds: Counter[str] = Counter()
-    permits, release = asyncio.Semaphore(CONCURRENCY), release_of(app.handlers)
+    permits, source_digest = asyncio.Semaphore(CONCURRENCY), source_digest_of(app.handlers)
 
     async def check_one(engine: AnyEngine, row: ExecutionSummary) -> Finding | None:
         try:
@@ -58,7 +58,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
                     row.execution_id,
                     dependencies=app._dependencies,  # noqa: SLF001
                     carried=app._carried,  # noqa: SLF001
-                    release=release,
+                    source_digest=source_digest,
                     strict=arguments.strict or app._strict,  # noqa: SLF001
                 )
         except ExecutionNotFound:  # The execution was deleted after it was listed.

@@ -32,6 +32,7 @@ class Deployment(NamedTuple):
         tracing: the step tracer, or None if tracing is off.
         is_strict: whether a broken contract holds a run back, unless an operator has waived that.
         holds_misfits: whether code that does not fit the journal is held back in any case, as in a check.
+        source_digest: a digest of the code's text; see ``worker.release``.
     """
 
     release: str = ""
@@ -40,3 +41,4 @@ class Deployment(NamedTuple):
     tracing: StepTracing | None = None
     is_strict: bool = False
     holds_misfits: bool = False
+    source_digest: str = ""
