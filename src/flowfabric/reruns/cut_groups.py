@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from flowfabric.reruns.calls import next_tick
+
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch
 
 
 class CutGroups:
-    """The task groups of one handler run that have lost a call, each with the branch that has opened it."""
+    """The task groups of one handler run that have lost a call, each with its host and the time of that."""
 
     def __init__(self) -> None:
-        self._hosts: dict[Any, Branch] = {}
+        self._groups: dict[Any, tuple[Branch, int]] = {}
 
     def note_cancelled_call(self, branch: Branch) -> None:
         """Add the groups around a branch, as far as the stop reaches: a race inside a task cuts none."""
@@ -26,18 +28,16 @@ class CutGroups:
             if inner.begun_by is None or inner.begun_by.is_stopped != branch.is_stopped:
                 return
             if inner.group is not None:
-                self._hosts[inner.group] = inner.begun_by
+                self._groups[inner.group] = inner.begun_by, next_tick()
 
     def precede(self, branch: Branch) -> bool:
-        """Return whether a branch has got past such a group, itself or through a task that has returned."""
-        lineage = list(branch.lineage())
-        for group, host in self._hosts.items():
-            if not _has_ended(group) or any(one.group is group for one in lineage):
-                continue
-            if host is branch or (
-                _has_returned(host) and branch in host.lineage() and branch.is_stopped == host.is_stopped
-            ):
-                return True
+        """Return whether a branch has got past such a group, or was started by one that had."""
+        for group, (host, cut_at) in self._groups.items():
+            for outer in branch.lineage() if _has_ended(group) else ():
+                if outer is host or _has_returned_to(host, outer):
+                    return True
+                if outer.begun_at < cut_at or outer.group is group:
+                    break
         return False
 
 
@@ -47,5 +47,8 @@ def _has_ended(group: Any) -> bool:
     return not getattr(group.cancel_scope, "_active", True)
 
 
-def _has_returned(branch: Branch) -> bool:
-    return isinstance(branch.caller, asyncio.Task) and branch.caller.done() and not branch.caller.cancelled()
+def _has_returned_to(host: Branch, outer: Branch) -> bool:
+    """Return whether a group's host has returned, and ``outer`` has started it within the same stop."""
+    task = host.caller
+    has_returned = isinstance(task, asyncio.Task) and task.done() and not task.cancelled()
+    return has_returned and outer in host.lineage() and outer.is_stopped == host.is_stopped

@@ -28,7 +28,7 @@ async def in_a_task(*functions):
     await asyncio.create_task(in_asyncio(*functions))
 
 
-def shop(grouped, stop, *, strict, retries=0):
+def shop(grouped, stop, *, strict, retries=0, register=lambda function: function()):
     """Return an app whose order is stopped during the step before its charge, and the list of its effects."""
     ff, did = FlowFabric("memory://", strict=strict), []
     begun, failed = asyncio.Event(), asyncio.Event()
@@ -57,7 +57,7 @@ def shop(grouped, stop, *, strict, retries=0):
 
         async def pay():
             await grouped(charge)
-            await task.on_rollback("refund", did.append, "refund")
+            await register(lambda: task.on_rollback("refund", did.append, "refund"))
             await task.step("ship", int)
 
         await task.on_rollback("first", did.append, "first")
@@ -83,6 +83,13 @@ async def test_it_runs_with_a_report_unless_the_app_is_strict(simulating, groupe
         refunds = [] if strict else ["refund"]
         assert (did, await reports(sim, run)) == ([*refunds, "uncheck", "first"], refunds)
         assert (view.failure_category == "rollback_failed") is strict
+
+
+async def test_a_task_that_is_started_after_the_group_follows_it_too(simulating):
+    ff, did = shop(in_asyncio, "sibling", strict=True, register=in_asyncio)
+    async with simulating(ff):
+        assert (await (await ff.submit("order")).wait()).failure_category == "rollback_failed"
+    assert did == ["uncheck", "first"]
 
 
 @everywhere
