@@ -117,6 +117,10 @@ class Integration:
         """Whether the current code makes its calls in the same order in every run, unlike a thread pool."""
         return self._runtime.journal.branch().is_calling
 
+    def note_varying_result(self) -> None:
+        """State that the handler gets a value that differs in a re-run, so that later calls have no drift."""
+        self._runtime.has_varying_result |= not self._runtime.journal.branch().is_in_step
+
     def hold_back(self, reason: str) -> NoReturn:
         """Stop the handler, and make the execution wait for other code."""
         self._runtime.leased.hold_back(reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
 import uuid
 from types import MappingProxyType
@@ -89,12 +90,13 @@ class Runtime:
         idempotency_key: the prefix of all ids that must be the same in every run.
         has_read_lease: whether code outside steps has read a value that the next lease changes, such as
             ``task.fence``.
+        has_varying_result: whether an integration has returned a value that differs in a re-run.
         last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
         arguments: the handler's decoded input, by parameter.
         dependencies: the values of its dependencies, by parameter.
     """
 
-    has_read_lease = False
+    has_read_lease = has_varying_result = False
     last_outcome_at: int | None = None
     arguments: Mapping[str, Any] = MappingProxyType({})
     dependencies: Mapping[str, Any] = MappingProxyType({})
@@ -164,8 +166,14 @@ class Runtime:
 
     def basis_in(self, branch: Branch) -> int:
         """Return the basis of a call's arguments (see ``matching.drift``), or 0 if they may vary."""
-        may_vary = branch.is_in_step or self.has_read_lease or self.journal.has_read_run_state
-        return 0 if may_vary else self._basis
+        # A stored exception has another traceback than the original, and handlers pass that on.
+        is_handling = sys.exception() is not None or branch.exception is not None
+        return 0 if branch.is_in_step or is_handling or self.has_seen_varying else self._basis
+
+    @property
+    def has_seen_varying(self) -> bool:
+        """Whether the engine has given code outside steps a value that differs between runs."""
+        return self.has_read_lease or self.has_varying_result or self.journal.has_read_run_state
 
     @Part
     def waits(self) -> Waits:

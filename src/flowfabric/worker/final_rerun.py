@@ -104,7 +104,7 @@ class FinalReruns:
             runtime.journal.leased = leased  # It reports under the real lease.
             await drift.store()
             return HeldBack(drift.reason, if_waived=drift.if_waived)
-        if isinstance(first, Failed) or runtime.journal.has_read_run_state or runtime.has_read_lease:
+        if isinstance(first, Failed) or runtime.has_seen_varying:
             return None  # A failed call has no record, so its re-run takes another path.
         if lease.hold_back_reason:
             return HeldBack(lease.hold_back_reason, if_waived=_IF_WAIVED)

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import traceback
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -171,7 +172,7 @@ async def caught_error(task):
     try:
         await task.step("fail", fail)
     except ValueError as error:
-        await task.step("log", use, error, str(error), repr(error))
+        await task.step("log", use, error, str(error), repr(error), traceback.format_exc())
 
 
 async def cached(task):

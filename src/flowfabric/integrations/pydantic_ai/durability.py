@@ -98,6 +98,7 @@ async def run_agent(
         approval=approval or {},
         output_type=options.get("output_type"),
     )
+    run.note_varying_result()  # Pydantic AI gives its messages new ids and times in each re-run.
     with using(context), agent_branch(), replay_scope(), marking_final_errors():
         result: AgentRunResult[T] = await agent.run(prompt, **options)
         return result
