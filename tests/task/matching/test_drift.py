@@ -96,6 +96,8 @@ CALLS = {
     "closure": lambda task, value: task.step("stamp", lambda: use(value)),
     "model": lambda task, value: task.step("stamp", use, [Order(cents=value)]),
     "beside a dependency": lambda task, value: task.step("stamp", use, task.client, value),
+    "numbers as keys": lambda task, value: task.step("stamp", use, {1: value, 2: 0}),
+    "a long number": lambda task, value: task.step("stamp", use, 2**99 + value, {1, "a"}),
     "branch": lambda task, value: task.gather(task.step("stamp", use, value), task.step("other", use)),
     "map": lambda task, value: task.map(use, [1, value]),
     "child": lambda task, value: task.call("echo", value),

@@ -57,7 +57,10 @@ def plain_form(value: Any) -> Any:
 def _declared_form(value: Any) -> Any:
     """Return ``plain_form`` without a model's cached properties, which an earlier step may have filled."""
     form, fields = plain_form(value), getattr(type(value), "__pydantic_fields__", None)
-    return form if fields is None else {name: one for name, one in form.items() if name in fields}
+    if fields is None:
+        return form
+    extra = getattr(value, "__pydantic_extra__", None) or {}
+    return {name: one for name, one in form.items() if name in fields} | extra
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=plain_form, order="deterministic").encode
@@ -218,8 +221,21 @@ def digest_of(name: str, arguments: Any, encode: Callable[[Any], bytes] = _encod
     return int.from_bytes(hashlib.blake2b(data, digest_size=6).digest())
 
 
-step_digest: Final = functools.partial(digest_of, encode=_encode_declared)
-"""Hash a step's name and its ``fingerprinted_values``."""
+def step_digest(name: str, values: Any) -> int:
+    """Hash a step's name and its ``fingerprinted_values``. An odd value does not hide the others."""
+    return digest_of(name, values, _encode_declared) or digest_of(name, [*map(_encoded_in_parts, values)])
+
+
+def _encoded_in_parts(value: Any, depth: int = _DEPTH_MAX) -> Any:
+    """Return a stable form of a value that the encoder may refuse, such as a dict with numbers as keys."""
+    with suppress(Exception):
+        return _encode_declared(value)
+    if type(value) is int:
+        return hex(value)
+    if not depth or type(value) not in (list, tuple, dict, set, frozenset) or len(value) > _ITEMS_MAX:
+        return None
+    parts = [_encoded_in_parts(one, depth - 1) for one in (value.items() if type(value) is dict else value)]
+    return parts if type(value) in (list, tuple) else sorted(map(_encode, parts))
 
 
 def encoded(arguments: Any) -> bytes:
