@@ -144,7 +144,9 @@ class _FinalInvocation(Invocation):
     _returned: tuple[Any] | None = None
     _raised: Exception | None = None
 
-    def difference(self, lease: _FinalLease, first: CompleteExecutionArgs, result: bytes | None) -> str:
+    def difference(
+        self, lease: _FinalLease, first: CompleteExecutionArgs, result: tuple[object, object]
+    ) -> str:
         """Describe how this call differs from the one that has completed, or return an empty string."""
         assert self.runtime is not None
         if lease.new_call is not None:
@@ -157,7 +159,9 @@ class _FinalInvocation(Invocation):
             return f"does not reach {unreached}"
         [value] = self._returned
         again = None if value is None else encoded_result(lease.claim, value, self.handler.result_type)[0]
-        return "" if again == result else "returns another result"
+        if self.runtime.state.new != result[1]:
+            return "sets another state"
+        return "" if again == result[0] else "returns another result"
 
     async def _invoke(self, arguments: list[Any], named: dict[str, Any]) -> NoReturn:
         lease = self.leased.lease

@@ -297,7 +297,7 @@ class Invocation:
             (None, None) if value is None else encoded_result(claim, value, self.handler.result_type)
         )
         if self._worker.reruns_at_end:
-            leased.lease.result = data
+            leased.lease.result = data, self._new_state
         if self._unreached_steps:
             log.warning(
                 Rule.CLEANUP.cited(

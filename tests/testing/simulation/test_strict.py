@@ -26,6 +26,11 @@ async def result(task, is_first):
     return is_first
 
 
+async def state(task, is_first):
+    await task.step("work", use)
+    await task.set_state(is_first)
+
+
 async def more_steps(task, is_first):
     for _ in range(1 if is_first else 2):
         await task.step("work", use)
@@ -51,6 +56,7 @@ async def error(task, is_first):
         (argument, "drift: unchanged code gives 'stamp'"),
         (before_a_failure, "drift"),
         (result, "returns another result"),
+        (state, "sets another state"),
         (more_steps, r"makes the new call 'work' \(use 2\)"),
         (fewer_steps, r"does not reach 'work' \(use 2\)"),
         (in_a_group, "makes the new call"),
@@ -60,7 +66,7 @@ async def error(task, is_first):
 async def test_waiting_for_a_handler_that_behaves_differently_raises(ff, body, words):
     calls = []
 
-    @ff.handler
+    @ff.handler(lock="one")
     async def job(task: Task):
         calls.append(1)
         return await body(task, len(calls) == 1)

@@ -135,7 +135,7 @@ class Lease:
         pool_wait: the time by which such waits extend the timeout, or None if the attempt has no timeout.
         is_rehearsal: whether the handler only repeats an attempt, and may begin no call.
         precedes_retry: whether that attempt has failed, and the rehearsal measures values for its retry.
-        result: the result without codecs, if a final re-run compares it.
+        result: the result and the lock's new state without codecs, if a final re-run compares them.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
         is_cached: whether the worker keeps the execution's journal after the lease is released.
@@ -157,7 +157,7 @@ class Lease:
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
     is_rehearsal = precedes_retry = False
-    result: bytes | None = None
+    result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
     _reported_steps: tuple[Try, ...] = ()
