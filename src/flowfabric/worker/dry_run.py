@@ -37,6 +37,9 @@ from flowfabric.errors import StaleLease
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.background import busy_branch_names
 from flowfabric.reruns.branches import BranchingRun, current_branch
+from flowfabric.reruns.calls import current_call
+from flowfabric.task.calls.run_calls import JournalledCalls
+from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
 from flowfabric.worker.invocation import arguments_of, with_named_input
@@ -52,14 +55,15 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.handlers.carried import CarriedVariables
     from flowfabric.handlers.dependencies import Dependency
+    from flowfabric.task.matching.matcher import Matcher
 
 PATIENCE_S: Final = 30.0
 """How long a handler's code outside of steps may take in a dry run."""
 GRACE_S: Final = 1.0
 """How long a dry run lets a handler's remaining branches continue after one branch has been stopped."""
 POLL_S: Final = 0.005
-_DISCARDED: Final = (Role.COMPENSATION, Role.DRIFT, Role.ORDER, Role.DECODED, Role.STATE_COPY)
-"""The entries whose writes seem to succeed, because recorded steps may follow them."""
+_DISCARDED: Final = (Role.COMPENSATION, Role.ORDER, Role.DECODED, Role.STATE_COPY)
+"""The entries whose writes seem to succeed, as long as recorded calls follow them."""
 _MASKED: Final = "the server has masked secrets in its {}; use a token with the role worker or operator"
 
 
@@ -197,15 +201,13 @@ class _ReadOnlyEngine:
                 self.finding = Finding(command.reason, held_back=True)
             case FailExecutionArgs():
                 self.finding = Finding(f"the handler raised {command.failure_reason}", held_back=False)
-            case (
-                CompleteExecutionArgs()
-                | AppendFrameArgs()
-                | UpdateProgressArgs()
-                | WriteNotesArgs()
-                | WriteTagsArgs()
-            ):
+            case CompleteExecutionArgs() | AppendFrameArgs() | UpdateProgressArgs():
                 pass
-            case RecordStepArgs() if command.role in _DISCARDED:
+            case WriteNotesArgs() | WriteTagsArgs() if _has_records_ahead():
+                pass
+            case RecordStepArgs(role=role) if role == Role.DRIFT or (
+                role in _DISCARDED and _has_records_ahead()
+            ):
                 entry = JournalEntry(
                     name=command.name,
                     ordinal=command.ordinal,
@@ -220,13 +222,50 @@ class _ReadOnlyEngine:
             case _:
                 if not self._is_closed and (branch := current_branch()) is not None:
                     self.stopped_in = branch.run
+                    self._note_unchecked_steps()
                     self._stopped.append(Join())
                     await self._stopped[-1]
                 raise StaleLease("This is a dry run.")
         return None
+
+    def _note_unchecked_steps(self) -> None:
+        """Say so if the dry run stops before recorded steps, at a call that is allowed to precede them."""
+        call, journal = current_call.get(), _current_journal()
+        if self.finding or journal is None or not isinstance(call, JournalCall) or call.branch.path:
+            return
+        is_allowed = call.is_optional or journal.may_diverge()
+        if is_allowed and (steps := cast("Matcher", journal.checks).unreached_steps()):
+            self.finding = Finding(
+                f"a new call comes before {steps}, which may have changed", held_back=False
+            )
 
     def close(self) -> None:
         """Make every blocked branch exit the handler, as if the lease had been lost."""
         self._is_closed = True
         for stopped in self._stopped:
             stopped.wake()
+
+
+class ReadingEngine:
+    """The engine of an app that is being checked, so that handlers get past recorded submissions."""
+
+    def __init__(self, engine: AnyEngine) -> None:
+        self._engine, self.notifier, self.now = engine, engine.notifier, engine.now
+        self.codecs = None if engine.codecs is None else engine.codecs.read_only()
+
+    async def execute(self, command: Command[Any], **options: Any) -> Any:
+        """Execute a command that only reads, and raise ``RuntimeError`` for any other."""
+        if not type(command).__name__.startswith(READS):
+            raise RuntimeError("a check writes nothing to the store")
+        return await self._engine.execute(command, **options)
+
+
+def _current_journal() -> Journal | None:
+    branch = current_branch()
+    calls = None if branch is None else branch.run.run_calls
+    return calls.journal if isinstance(calls, JournalledCalls) else None
+
+
+def _has_records_ahead() -> bool:
+    journal = _current_journal()
+    return journal is not None and journal.checks.has_unreached_since(0)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, SyncTask, Task, sync
 from flowfabric.codec import Encrypt
 
 
@@ -114,3 +114,42 @@ def test_drift_fails_only_a_strict_check(check):
     assert check(body) == (0, "")
     for code, printed in (check(body, "--strict"), check(body, strict=True)):
         assert (code, "drift: unchanged code gives 'charge'" in printed) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inserted", ["usage", "notes"])
+def test_a_run_whose_steps_cannot_be_compared_is_not_counted_as_checked(check, shell, inserted):
+    async def body(task):
+        await (task.report_usage(tokens=1) if inserted == "usage" else asyncio.sleep(0, task.notes))
+        await task.step("pay", int)
+
+    assert check(body) == (0, "")
+    assert "a new call comes before 'charge'" in shell.err
+    assert "0 open executions checked" in shell.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("app_class", [FlowFabric, sync.FlowFabric], ids=["async", "sync"])
+@pytest.mark.parametrize(
+    ("kind", "step", "code"), [("mail", "charge", 0), ("mail", "pay", 1), ("post", "charge", 1)]
+)
+def test_a_handler_that_submits_is_checked(shell, monkeypatch, *, app_class, kind, step, code):
+    def app_of(app, kind, step):
+        async def in_loop(task: Task) -> None:
+            await app.submit(kind, lane="other")
+            await task.step(step, int)
+            await task.sleep(3_600)
+
+        def in_thread(task: SyncTask) -> None:
+            app.submit(kind, lane="other")
+            task.step(step, int)
+            task.sleep(3_600)
+
+        app.handler(name="order")(in_loop if isinstance(app, FlowFabric) else in_thread)
+        return app
+
+    asyncio.run(begin(app_of(FlowFabric(shell.url), "mail", "charge")))
+    monkeypatch.setitem(sys.modules, "release", SimpleNamespace(ff=app_of(app_class(shell.url), kind, step)))
+    assert shell.run("check", "release:ff")[0] == code
+    assert "1 open executions checked" in shell.err
+    assert "post" not in shell.run("list")[1]

@@ -370,3 +370,19 @@ async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simul
         await sim.advance(61)
         with pytest.raises(errors.ExecutionNotEligible, match="ordinary app would hold the run back too"):
             await run.waive()
+
+
+@pytest.mark.parametrize(
+    ("old", "is_held"), [(CALLS["submission"], True), (CALLS["step"], False)], ids=["submission", "step"]
+)
+async def test_a_strict_app_lets_no_new_submission_pass_a_recorded_one(simulating, old, is_held):
+    async def body(task):
+        await task.app.submit("post", delay=999)
+        await old(task, 1)
+
+    async with simulating(ff := app_with(lambda task: old(task, 1))) as sim:
+        await ff.submit("job")
+        await sim.deploy(app_with(body, strict=True))
+        await sim.advance(130)
+        assert await ff.runs(held_back=True).count() == is_held
+        assert await ff.runs(kind="post").count() == (not is_held)

@@ -10,7 +10,7 @@ import logging
 import sys
 from collections import Counter
 from contextlib import contextmanager, redirect_stdout
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from flowfabric.cli.exits import OK, REFUSED
 from flowfabric.cli.output import print_note, print_result, printable
@@ -20,7 +20,7 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
-from flowfabric.worker.dry_run import Finding, dry_run
+from flowfabric.worker.dry_run import Finding, ReadingEngine, dry_run
 from flowfabric.worker.release import source_digest_of
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
             other_kinds.update(
                 row.execution_kind for row in page.executions if row.execution_kind not in app.handlers
             )
-            with _quiet_handlers():
+            with _quiet_handlers(), _reading_from(engine, app):
                 findings = await asyncio.gather(*(check_one(engine, row) for row in rows))
             for row, finding in zip(rows, findings, strict=True):
                 if finding is None:
@@ -89,6 +89,17 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
         print_note(f"not checked: {count} of kind {kind!r}, for which this app has no handler")
     print_note(f"{checked - unchecked} open executions checked, {held_back} would be held back or go wrong")
     return REFUSED if held_back else OK
+
+
+@contextmanager
+def _reading_from(engine: AnyEngine, app: FlowFabric) -> Iterator[None]:
+    """Let handlers use their app, which is not started, for reads and for calls that are recorded."""
+    engines = app._engines  # noqa: SLF001
+    before, engines.simulated = engines.simulated, cast("AnyEngine", ReadingEngine(engine))
+    try:
+        yield
+    finally:
+        engines.simulated = before
 
 
 @contextmanager

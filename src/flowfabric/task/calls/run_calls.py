@@ -96,7 +96,8 @@ class JournalledCalls:
         self.execution_id = runtime.execution_id
 
     @property
-    def _journal(self) -> Journal:
+    def journal(self) -> Journal:
+        """The handler's journal."""
         return self._runtime.journal
 
     async def call(
@@ -108,7 +109,7 @@ class JournalledCalls:
         arguments: tuple[Any, ...],
     ) -> T:
         """Return a call's recorded result, or make the call and record its result."""
-        runtime, journal = self._runtime, self._journal
+        runtime, journal = self._runtime, self.journal
         if running_loop() is not self.loop:
             return await self._from_other_loop(lambda: self.call(sender, name, perform, returns, arguments))
         own_name = _name_of(name)
@@ -132,6 +133,8 @@ class JournalledCalls:
                 value: T = self._read(entry, returns)[0]
                 return value
             call.arguments = arguments
+            if role is Role.SUBMISSION and journal.checks_submissions:
+                call.new = journal_key, role
             await call.raise_stored_failure(perform)
             if self._blocks_old_rollback(name):
                 return await perform(RepeatableSender(runtime, journal_key, sender))
@@ -172,7 +175,7 @@ class JournalledCalls:
         """Wait for another run or a flow to end, and journal the outcome."""
 
         def wait(*, may_leave: bool) -> Awaitable[Any]:
-            journal_key = self._journal.next_key(_name_of(name), alike=f"{timeout_ms} ms")
+            journal_key = self.journal.next_key(_name_of(name), alike=f"{timeout_ms} ms")
             return self.wait_at(journal_key, Role.RUN_CALL, sender, awaited, timeout_ms, may_leave=may_leave)
 
         if self._is_left_behind():
@@ -193,7 +196,7 @@ class JournalledCalls:
         Such a task may be a background service that the whole process depends on. After an interrupt, only
         the tasks that ``reruns.services`` spares count.
         """
-        run, branch = self._runtime.run, self._journal.branch()
+        run, branch = self._runtime.run, self.journal.branch()
         return run.is_over and not branch.is_member and run.is_branch(branch.caller) and not is_ending(branch)
 
     async def wait_at(
@@ -207,7 +210,7 @@ class JournalledCalls:
         may_leave: bool = True,
     ) -> Any:
         """Return the recorded outcome of a wait for another run, or wait for the outcome and record it."""
-        runtime, journal = self._runtime, self._journal
+        runtime, journal = self._runtime, self.journal
         async with journal.call(journal_key, is_optional=True) as call:
             if (entry := journal.get(journal_key, role)) is not None:
                 value, ended_at = self._read(entry, awaited.returns)
@@ -264,7 +267,7 @@ class JournalledCalls:
 
         If that run cannot wake the handler, for example because it is in another store, it is polled.
         """
-        runtime, journal = self._runtime, self._journal
+        runtime, journal = self._runtime, self.journal
         silent = {None, runtime.execution_id}
         """The ids of the executions that must be polled, because their end will not wake the handler."""
         while isinstance(status := await awaited.look(sender), Open):
@@ -284,7 +287,7 @@ class JournalledCalls:
 
     async def _next_poll(self, journal_key: JournalKey, least_ms: int) -> int:
         """Return the time at which to poll next for a change that would not wake the handler by itself."""
-        journal = self._journal
+        journal = self.journal
         now, since = await journal.now(), attachment_key(journal_key, Role.POLLING, 0)
         began_at = (
             journal.recorded.get(since) or await journal.record_sleep(since, Role.POLLING, 0)
@@ -303,7 +306,7 @@ class JournalledCalls:
             call.log.gate.stop_looking(call)
             at = await deadline.start()
             try:
-                async with asyncio.timeout(None if at is None else (at - self._journal.now_ms) / 1_000):
+                async with asyncio.timeout(None if at is None else (at - self.journal.now_ms) / 1_000):
                     await awaited.wait_here()
             except TimeoutError:
                 await deadline.expire()
@@ -315,7 +318,7 @@ class JournalledCalls:
         Earlier releases did not journal calls to other runs. When a rollback re-runs the handler from such a
         journal, the handler has to get past the call to reach the remaining compensations.
         """
-        compensations = self._journal.compensations
+        compensations = self.journal.compensations
         is_since_format_4 = bool(name) and name[0].startswith(_SINCE_FORMAT_4)
         is_old = self._runtime.run.has_old_names or (
             is_since_format_4 and self._runtime.claim.journal_format < FORMAT_4
@@ -327,7 +330,7 @@ class JournalledCalls:
         """Make a call on behalf of another event loop, such as ``asyncio.run`` in a sync handler."""
         if not has_other_work(asyncio.get_running_loop()):
             return self.block(make)
-        run, parent = self._runtime.run, self._journal.branch()
+        run, parent = self._runtime.run, self.journal.branch()
         branch = Branch(run, parent.path, None if parent.is_calling else UNORDERED, parent)
 
         async def carry_out() -> T:
@@ -351,7 +354,7 @@ class JournalledCalls:
 
         Entries that an interrupted earlier write has left behind are skipped.
         """
-        journal, data = self._journal, msgspec.msgpack.encode(value)
+        journal, data = self.journal, msgspec.msgpack.encode(value)
         if MARKER in data:  # A payload that is still coded would stay so in every re-run.
             for payload, encoding in payloads_in(value):
                 journal.leased.require_decoded(payload, encoding)
@@ -374,7 +377,7 @@ class JournalledCalls:
 
     def _read(self, entry: JournalEntry, returns: Any) -> tuple[Any, int | None]:
         """Return a recorded value, and the time at which the awaited run ended."""
-        journal, journal_key = self._journal, (entry.name, entry.ordinal)
+        journal, journal_key = self.journal, (entry.name, entry.ordinal)
         try:
             recorded = msgspec.msgpack.decode(journal.value_of(entry, bytes), type=Recorded)
             parts = [

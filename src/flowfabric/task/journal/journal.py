@@ -75,6 +75,7 @@ class Journal(Entries):
         version: the handler's version, if it has one.
         is_strict: whether a broken contract holds the run back.
         holds_misfits: whether code that does not fit the journal does so.
+        checks_submissions: whether a new submission in the place of a recorded one is such a misfit.
         has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
             ``task.attempt``.
     """
@@ -94,7 +95,8 @@ class Journal(Entries):
         claim = self.claim
         self.run, self.root, self.version = run, root, code.version
         self.is_strict = code.is_strict and not claim.is_strictness_waived
-        self.holds_misfits = bool(code.version) or self.is_strict or code.holds_misfits
+        self.checks_submissions = self.is_strict or code.holds_misfits
+        self.holds_misfits = bool(code.version) or self.checks_submissions
         self.tracing = code.tracing
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}

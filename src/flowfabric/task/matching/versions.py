@@ -156,7 +156,7 @@ class JournalGuard:
         if role in roles.ADDABLE or self._journal.may_diverge():
             return
         holds_misfits = self._journal.holds_misfits
-        if holds_misfits and _is_in_winner(branch, is_wait=is_wait):
+        if holds_misfits and role is not Role.SUBMISSION and _is_in_winner(branch, is_wait=is_wait):
             new = self._shown(journal_key)
             self._hold_back(
                 Rule.NAMES.cited(
@@ -167,7 +167,9 @@ class JournalGuard:
             )
         gate = branch.gate
         assert gate is not None
-        if self._skipped_step(journal_key, gate) is None:
+        passed = self._skipped_step(journal_key, gate)
+        # A deployment may add a submission before any other call.
+        if passed is None or (role is Role.SUBMISSION and not self._is_submission(passed)):
             return
         # Let the other asyncio tasks run first. If the journal has no event order, calls that run as asyncio
         # tasks may allocate their journal keys slightly later.
@@ -191,7 +193,7 @@ class JournalGuard:
             "not changed, its path depends on a value that belongs in a step",
         )
         if holds_misfits:
-            self._hold_back(reason, f"{new} runs, even if {skipped} has done the same work")
+            self._hold_back(reason, f"{new} runs, even if {skipped} has done the same work", role)
         self.has_records = False
         log.warning(
             "%s: %s. The new call runs anyway; in a strict app, or if the handler had version= set, the "
@@ -213,9 +215,14 @@ class JournalGuard:
                 f"the other compensations run, {needed} does not, and the run ends as rollback_failed",
             )
 
-    def _hold_back(self, reason: str, otherwise: str) -> NoReturn:
+    def _hold_back(self, reason: str, otherwise: str, role: Role = Role.STEP) -> NoReturn:
         """Hold back code that does not fit. ``otherwise`` says what an ordinary app would do."""
-        self._leased.lease.hold_back(reason, if_waived="" if self._journal.version else otherwise)
+        is_held_anyway = self._journal.version and role is not Role.SUBMISSION
+        self._leased.lease.hold_back(reason, if_waived="" if is_held_anyway else otherwise)
+
+    def _is_submission(self, journal_key: JournalKey) -> bool:
+        entry = self._journal.recorded.get(journal_key)
+        return entry is not None and role_of(entry) is Role.SUBMISSION
 
     def expected(self, journal_keys: Collection[JournalKey]) -> list[JournalKey]:
         """Return those of the recorded keys that unchanged code must reach in this run."""
