@@ -240,7 +240,7 @@ class RecordStepArgs(Command[RecordStepResult]):
     """See ``JournalEntry.basis``."""
     drifted_calls: Annotated[tuple[DriftedCall, ...], Meta(max_length=DRIFTED_CALLS_MAX)] = ()
     """The calls to report in ``drift`` events, unless this entry is already recorded."""
-    doubtful_compensation: Text = ""
+    doubtful_compensation: OptionalName = ""
     """The name to report in an event of this name, if a compensation has run after a cut task group."""
 
 
