@@ -261,7 +261,7 @@ async def test_a_branch_outside_of_steps_gets_time_and_later_more_of_it(
         return str(done.pop().result())
 
     assert (await run_once(ff, calling)).result == b'"called"'
-    assert "put it into a step" in caplog.text
+    assert "Put it into a step" in caplog.text
 
 
 async def test_a_suspension_with_an_outcome_of_its_own_is_waited_for_alone(ff, sim) -> None:

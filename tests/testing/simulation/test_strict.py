@@ -9,7 +9,7 @@ from flowfabric import Depends, Fatal, FlowFabric, SyncTask, Task, sync
 from flowfabric.codec import Encrypt
 from flowfabric.testing import Stuck, simulate
 from tests.simulations import everywhere
-from tests.task.matching.test_drift import CALLS, CORRECT, app_with, clock, drift_of, fail, stamp, use
+from tests.task.matching.drifting import CALLS, CORRECT, app_with, clock, drift_of, fail, stamp, use
 
 
 async def argument(task, _):
