@@ -360,7 +360,7 @@ class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
     If false, the execution's handler version is cleared, and the next claim sets it again.
     """
     if_waived: Text = ""
-    """What an ordinary app would do next, if only strictness holds the execution back."""
+    """The effect of a waiver, if only strictness holds the execution back."""
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):

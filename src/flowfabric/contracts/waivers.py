@@ -13,7 +13,7 @@ class ExecutionWaived(Outcome, tag="Waived"):
     execution_id: ExecutionId
     public_state: PublicState
     if_waived: str
-    """What happens next, as the worker has described it: a clause without a final period."""
+    """The waiver's effect, as the worker has described it: a clause without a final period."""
 
 
 class WaiveExecutionArgs(Command[ExecutionWaived]):
@@ -25,11 +25,11 @@ class WaiveExecutionArgs(Command[ExecutionWaived]):
     execution_id: ExecutionId
     reason: Text = ""
     dry_run: bool = False
-    """Whether to only check the execution and return what would happen."""
+    """Whether to only check the execution and return the waiver's effect."""
 
 
 class WaiverEffect(Value):
-    """What happens next in some executions if they are waived, and the number of these executions."""
+    """One effect of a bulk waiver, and the number of executions that it applies to."""
 
     if_waived: str
     count: Amount

@@ -81,7 +81,7 @@ def _masked_texts(value: Any) -> Any:
 
 
 def _masked_entry(value: bytes | None, role: Role) -> bytes | None:
-    """Mask a stored exception, or a list of step names. What a codec has transformed is unchanged."""
+    """Mask a stored exception, or a list of step names. A value encoded by a codec is unchanged."""
     try:
         stored = msgspec.msgpack.decode(value or b"")
         content = msgspec.json.decode(stored[0]) if role is not Role.ORDER else stored

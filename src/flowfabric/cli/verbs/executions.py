@@ -177,7 +177,7 @@ def _is_deletion_confirmed(arguments: Namespace) -> bool:
 
 
 def _waive_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
-    """Show what will happen to each named execution, ask, and waive only those for which it was shown."""
+    """Print each waiver's effect, ask for confirmation, and waive only the executions that were shown."""
 
     async def preview() -> list[Any]:
         async with open_engine(arguments) as engine:
@@ -197,7 +197,7 @@ def _waive_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
 
 
 def _note_effects(parts: list[BulkPreview]) -> None:
-    """Print what a bulk waiver will do, most frequent effect first."""
+    """Print the effects of a bulk waiver, the most frequent first."""
     counts = Counter[str]()
     for part in parts:
         counts.update({effect.if_waived: effect.count for effect in part.effects})

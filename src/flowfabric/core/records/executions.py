@@ -48,7 +48,7 @@ class HoldBack(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
 
     reason: str
     if_waived: str = ""
-    """What an ordinary app would do next. Empty unless only strictness holds the execution back."""
+    """The effect of a waiver. Empty unless only strictness holds the execution back."""
 
 
 class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -622,7 +622,7 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def if_waived(self) -> str:
-        """What happens next if strictness is waived, or an empty string if it cannot be waived now."""
+        """The effect of a waiver, or an empty string if strictness cannot be waived now."""
         return "" if self.hold_back is None else self.hold_back.if_waived
 
     @property

@@ -48,7 +48,7 @@ class Drift:
 
     @property
     def if_waived(self) -> str:
-        """What an ordinary app does instead."""
+        """The effect of a waiver."""
         return (
             f"{self._first} returns its recorded result and does not run with the new arguments, so an item "
             "of a loop may be skipped and another repeated"

@@ -216,7 +216,7 @@ class JournalGuard:
             )
 
     def _hold_back(self, reason: str, otherwise: str, role: Role = Role.STEP) -> NoReturn:
-        """Hold back code that does not fit. ``otherwise`` says what an ordinary app would do."""
+        """Hold back code that does not fit. ``otherwise`` is the effect of a waiver."""
         is_held_anyway = self._journal.version and role is not Role.SUBMISSION
         self._leased.lease.hold_back(reason, if_waived="" if is_held_anyway else otherwise)
 
