@@ -518,7 +518,9 @@ class Execution(Record, rename=SHORT_NAMES):
     has_stale_quota_key: bool = False
     """Whether the input was replaced, so that a worker has yet to compute the quota key from the new one."""
     owes_admission: bool = False
-    """Whether the latest claim only served to compute the quota key, so that the next one must count."""
+    """Whether the latest claim only computed the lock or the quota key, so that the next one must count."""
+    is_admission_counted: bool = False
+    """Whether the latest admission counted in its quota's rate window."""
     input_revision: int = msgspec.field(default=0, name="input_generation")
     """A number that grows with each correction of the input, past the replay count; 0 before the first."""
     input_name: str = ""

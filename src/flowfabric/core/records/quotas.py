@@ -188,6 +188,8 @@ class PendingRelease(Record):
 
     In that case the quota slot stays occupied until ``due_at``.
     """
+    is_unused: bool = False
+    """Whether the admission counted in the rate window, but its claim started no handler."""
 
     @property
     def identity(self) -> str:

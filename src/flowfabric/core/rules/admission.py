@@ -57,7 +57,8 @@ from flowfabric.core.rules.budgets.manage import applies_to, fits_once_settled
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
-from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room, window_frees_at
+from flowfabric.core.rules.quotas.manage import gather_quota, has_concurrency_room, has_room
+from flowfabric.core.rules.quotas.windows import window_frees_at
 from flowfabric.core.rules.shared.transitions import add_blocker, mark_transition, remove_blocker
 from flowfabric.core.rules.suspensions.waitpoints import open_waitpoints
 from flowfabric.core.state import is_eligible, is_terminal
@@ -129,6 +130,7 @@ def admit(work: Work, execution: Execution) -> None:
     policy = execution.policy
     if policy is not None and policy.quota_policy_id is not None and execution.admitted_round is None:
         execution.admitted_round = execution.lease_epoch + 1
+        execution.is_admission_counted = execution.counts_in_window
 
 
 def require_headroom(work: Work, execution: Execution) -> None:

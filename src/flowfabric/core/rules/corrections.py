@@ -26,7 +26,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.attributes import merge_tags
 from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.declarations import declarations_in_force
-from flowfabric.core.rules.executions.delay import yield_lease
+from flowfabric.core.rules.executions.delay import yield_unstarted
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.locks import (
     lock_blocker,
@@ -250,7 +250,7 @@ def change_quota_key(work: Work, args: ChangeQuotaKeyArgs) -> QuotaKeyChanged:
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, attempt_index=args.attempt_index)
     execution = work.edit(execution)
-    yield_lease(work, execution, "quota_key")
+    yield_unstarted(work, execution, "quota_key")
     execution.quota_key = "" if execution.quota_id is None else args.quota_key
     execution.has_stale_quota_key = False
     store_release_result(execution, lease, attempt, args, QuotaKeyChanged())

@@ -37,7 +37,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.declarations import declarations_in_force
-from flowfabric.core.rules.executions.delay import yield_lease
+from flowfabric.core.rules.executions.delay import yield_unstarted
 from flowfabric.core.rules.rollback.compensations import fail_without_retry
 from flowfabric.core.rules.shared.debounce import queue_behind_debounced
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
@@ -87,7 +87,7 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     due_since = execution.created_at if execution.lease_epoch == 1 and not execution.replay_count else None
     use = request_after(work, execution.forked_lock, args.lock, is_handler_lock=True)
     execution.lock, execution.forked_lock = replace(use, due_since=due_since), None
-    yield_lease(work, execution, LOCK)
+    yield_unstarted(work, execution, LOCK)
     if due_since is not None:
         declared = declarations_in_force(work, execution.namespace, execution.execution_kind)
         queue_behind_debounced(work, execution, declared[0].carried_tags if declared else (), is_new=False)

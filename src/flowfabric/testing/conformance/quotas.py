@@ -46,7 +46,8 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.contracts.states import BlockingReason, PublicState
 from flowfabric.core.records import Admission, QuotaWindow, admission_identity, quota_identity
-from flowfabric.core.rules.quotas.manage import ADMISSION_GRACE_MS, INSTANTS_PER_PIECE, KEY_KEPT_MS
+from flowfabric.core.rules.quotas.manage import ADMISSION_GRACE_MS
+from flowfabric.core.rules.quotas.windows import INSTANTS_PER_PIECE, KEY_KEPT_MS
 from flowfabric.core.state import Situation, blocking_detail, blocking_reason
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.testing.conformance.base import StoreSuite

@@ -27,7 +27,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import RecordSleepArgs
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import RetryHeldBackArgs, Settled
-from flowfabric.core.records import Blocker, Execution, HoldBack
+from flowfabric.core.records import Blocker, Execution, HoldBack, PendingRelease
 from flowfabric.core.registry import rule
 from flowfabric.core.roles import Role
 from flowfabric.core.rules.executions.read import find_execution
@@ -142,6 +142,17 @@ def yield_lease(work: Work, execution: Execution, reason: str, blocker: Blocker 
     release_lease(work, execution, reason)
     interrupt_attempt(work, execution, reason)
     make_runnable(work, execution, blocker)
+
+
+def yield_unstarted(work: Work, execution: Execution, reason: str) -> None:
+    """Yield a lease under which no handler has started, so that the next claim counts in its place."""
+    admitted_round = execution.admitted_round
+    yield_lease(work, execution, reason)
+    # After a reclaim, the handler may have started under an earlier lease of the same admission.
+    if admitted_round == execution.lease_epoch and execution.is_admission_counted:
+        release = work.read(PendingRelease, f"{execution.execution_id}/{admitted_round}")
+        assert release is not None
+        work.edit(release).is_unused = execution.owes_admission = True
 
 
 @rule(PromoteDelayedArgs)

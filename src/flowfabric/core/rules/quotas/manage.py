@@ -3,8 +3,6 @@
 Invariants:
 
 - ``active`` equals the number of stored admissions.
-- The rate limit uses a ring buffer of admission times, with one entry per admission allowed in the window.
-  The next admission overwrites the oldest entry, so no window can exceed the limit.
 - An execution is blocked only on a policy that is full and marked as ``waiting``, and the blocking commit
   checks the policy's version. Releasing an admission therefore cannot miss a blocked execution.
 - A handler that is still stopping keeps its admission, so a concurrent retry needs a second slot.
@@ -54,6 +52,14 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
+from flowfabric.core.rules.quotas.windows import (
+    INSTANTS_PER_PIECE,
+    KEY_KEPT_MS,
+    record_in_window,
+    remove_from_window,
+    window_frees_at,
+    window_records,
+)
 from flowfabric.core.rules.shared.shares import (
     ACTIVE,
     ADMITTED,
@@ -71,9 +77,6 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
     from flowfabric.core.work import Work
 
-INSTANTS_PER_PIECE: Final = 128
-"""The number of ring buffer entries stored in one ``QuotaWindow`` record."""
-
 INSTANTS_PER_SHARE_MAX: Final = 128
 """The maximum number of admission times in one share, which is rewritten at each admission."""
 
@@ -83,12 +86,6 @@ ADMISSION_CHECK_MS: Final = 60_000
 """The interval at which a slot in use is checked, because a failover can lose its release."""
 RECLAIMS_CHECKED_MAX: Final = 100
 """The number of lease epochs after an admission's own in which its pending release is looked for."""
-
-KEY_KEPT_MS: Final = 60_000
-"""How long an idle quota key's record is kept after its rate-limit window has passed.
-
-This avoids repeatedly deleting and recreating the record of a key that is in steady use.
-"""
 
 
 class QuotaPolicyCommand(Protocol):
@@ -161,87 +158,11 @@ def has_concurrency_room(quota: QuotaPolicy) -> bool:
     return not quota.concurrent_max or quota.active < quota.concurrent_max
 
 
-def window_frees_at(work: Work, quota: QuotaPolicy, ahead: int = 0) -> int:
-    """Return the earliest time at which the rate limit allows another admission, or 0 for immediately.
-
-    ``ahead`` is the number of other admissions that are assumed to happen first.
-
-    Raises:
-        StoreCorrupt: a record of the ring buffer is missing. This must not be treated as an empty window.
-    """
-    number = quota.window_position + ahead
-    if not quota.requests_max or number < quota.requests_max:
-        return 0
-    piece, offset = divmod(number % quota.requests_max, INSTANTS_PER_PIECE)
-    identity = f"{quota.identity}/{piece}"
-    window = work.read(QuotaWindow, identity)
-    if window is None or offset >= len(window.instants):
-        raise errors.StoreCorrupt(record=key_for(QuotaWindow, identity))
-    admitted_at = window.instants[offset]
-    # If the entry's time is in the future, the clock has been set far back since it was written. Trust the
-    # current clock, and assume that nothing was admitted in the current window.
-    return 0 if admitted_at > work.now else admitted_at + quota.window_ms
-
-
 def has_room(work: Work, quota: QuotaPolicy, execution: Execution) -> bool:
     """Return whether the quota would admit the execution now."""
     return has_concurrency_room(quota) and (
         not execution.counts_in_window or window_frees_at(work, quota) <= work.now
     )
-
-
-def _record_in_window(work: Work, quota: QuotaPolicy, instant: int) -> None:
-    """Write an admission's time over the oldest ring buffer entry. ``quota`` must be an editable copy."""
-    if quota.requests_max:
-        piece, offset = divmod(quota.window_position % quota.requests_max, INSTANTS_PER_PIECE)
-        window = work.read(QuotaWindow, f"{quota.identity}/{piece}")
-        if window is None:
-            window = QuotaWindow(
-                quota_policy_id=quota.quota_policy_id, namespace=quota.namespace, piece=piece
-            )
-            work.add(window)
-        window = work.edit(window)
-        window.instants = (*window.instants[:offset], instant, *window.instants[offset + 1 :])
-    quota.admitted += 1
-    if quota.copy_of:
-        counts_until = work.now + quota.window_ms if quota.requests_max else work.now
-        # Never move the time back: a rate that was lifted may return while its admissions still count.
-        quota.forget_at = max(quota.forget_at or 0, counts_until + KEY_KEPT_MS)
-
-
-def resize_window(work: Work, quota: QuotaPolicy, requests_max: int, window_ms: int) -> None:
-    """Resize the ring buffer for a new rate limit. ``quota`` must be an editable copy.
-
-    The newest entries are kept. The others are counted in ``cut`` if they are less than ``window_ms`` old.
-    """
-    windows = _windows(work, quota)
-    ring = [instant for window in windows for instant in window.instants]
-    oldest = quota.window_position % quota.requests_max if ring else 0
-    known = [quota.cut_at] * quota.cut + ring[oldest:] + ring[:oldest]
-    surplus = max(0, len(known) - requests_max)
-    cut, instants = [at for at in known[:surplus] if 0 <= work.now - at < window_ms], known[surplus:]
-    quota.cut, quota.cut_at = len(cut), max(cut, default=0)
-    for window in windows:
-        work.remove(window)
-    starts = range(0, len(instants), INSTANTS_PER_PIECE)
-    work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(len(starts))])
-    for piece, start in enumerate(starts):
-        work.add(
-            QuotaWindow(
-                quota_policy_id=quota.quota_policy_id,
-                namespace=quota.namespace,
-                piece=piece,
-                instants=tuple(instants[start : start + INSTANTS_PER_PIECE]),
-            )
-        )
-    quota.requests_max, quota.window_offset = requests_max, quota.admitted - len(instants)
-
-
-def _windows(work: Work, quota: QuotaPolicy) -> list[QuotaWindow]:
-    """Return the records that make up the quota's ring buffer, in order."""
-    pieces = -(-min(quota.window_position, quota.requests_max) // INSTANTS_PER_PIECE)
-    records = work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in range(pieces)])
-    return [window for window in records if window is not None]
 
 
 # Shares
@@ -260,7 +181,7 @@ def gather_quota(work: Work, quota: QuotaPolicy) -> QuotaPolicy:
     pieces = {place % quota.requests_max // INSTANTS_PER_PIECE for place in places}
     work.read_all(QuotaWindow, [f"{quota.identity}/{piece}" for piece in pieces])
     for instant in instants:
-        _record_in_window(work, quota, instant)
+        record_in_window(work, quota, instant)
     return quota
 
 
@@ -329,6 +250,10 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
     admission = work.read(Admission, identity)
     if admission is not None and admission.round == claim_round:
         return AdmissionGranted() if admission.request_id == work.envelope.request_id else AlreadyAdmitted()
+    if admission is not None and execution.owes_admission and _is_unused(work, admission):
+        # The admission is about to be replaced, so its release would come too late to return the start.
+        _remove_admission(work, quota, admission, is_unused=True)
+        quota, admission = get_quota(work, quota.quota_policy_id), None
     counts = execution.counts_in_window
     is_still_in_use = admission is not None and admission.round == execution.stopping_round
     needs_slot = admission is None or is_still_in_use
@@ -349,7 +274,7 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         quota = work.edit(quota)
         quota.unclaimed_since = None
         if counts:
-            _record_in_window(work, quota, work.now)
+            record_in_window(work, quota, work.now)
         if needs_slot:
             quota.active += 1
             quota.revision += 1
@@ -369,6 +294,11 @@ def check_admission(work: Work, args: CheckAdmissionArgs) -> CheckAdmissionResul
         )
     )
     return AdmissionGranted()
+
+
+def _is_unused(work: Work, admission: Admission) -> bool:
+    release = work.read(PendingRelease, f"{admission.admitted_id}/{admission.round}")
+    return release is not None and release.is_unused
 
 
 def _copy_for_key(work: Work, args: CheckAdmissionArgs) -> QuotaPolicy:
@@ -405,7 +335,7 @@ def forget_quota_key(work: Work, args: ForgetQuotaKeyArgs) -> Settled:
     is_busy = quota.active or quota.waiting or quota.waking_at is not None
     if is_busy or quota.forget_at is None or quota.forget_at > work.now:
         return Settled(action="kept")
-    for window in _windows(work, quota):
+    for window in window_records(work, quota):
         work.remove(window)
     work.remove(quota)
     return Settled(action="forgotten")
@@ -461,12 +391,18 @@ def release_admission(work: Work, args: ReleaseAdmissionArgs) -> ReleaseAdmissio
     return AdmissionReleased()
 
 
-def _remove_admission(work: Work, quota: QuotaPolicy, admission: Admission) -> None:
+def _remove_admission(
+    work: Work, quota: QuotaPolicy, admission: Admission, *, is_unused: bool = False
+) -> None:
+    """Free an admission's slot. If it has started no handler (``is_unused``), it leaves the window too."""
     work.remove(admission)
-    if share := count_in_share(work, quota, {ACTIVE: -1}):
+    leaves_window = is_unused and quota.requests_max
+    if not leaves_window and (share := count_in_share(work, quota, {ACTIVE: -1})):
         share.revision += 1
         return
     quota = work.edit(gather_quota(work, quota))
+    if leaves_window:
+        remove_from_window(work, quota, admission.admitted_at)
     quota.active -= 1
     quota.excess = max(0, quota.excess - 1)
     if quota.forget_at is not None:
@@ -500,7 +436,7 @@ def apply_pending_release(work: Work, args: ApplyPendingReleaseArgs) -> Settled:
         admission = work.read(Admission, f"{identity}/{pending_release.round}")  # a superseded admission
     if quota is None or admission is None:
         return Settled(action="kept")
-    _remove_admission(work, quota, admission)
+    _remove_admission(work, quota, admission, is_unused=pending_release.is_unused)
     return Settled(action="released")
 
 

@@ -29,7 +29,8 @@ from flowfabric.contracts.quotas import (
 from flowfabric.core.commands import Settled, SettleQuotaKeysArgs, UpdateQuotaKeyArgs
 from flowfabric.core.records import QuotaPolicy, Settings, key_for, quota_identity
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.rules.quotas.manage import gather_quota, get_quota, quota_subject, resize_window
+from flowfabric.core.rules.quotas.manage import gather_quota, get_quota, quota_subject
+from flowfabric.core.rules.quotas.windows import resize_window
 from flowfabric.core.rules.shared import overrides
 from flowfabric.core.rules.shared.names import owner_of, require_unreserved
 from flowfabric.core.rules.shared.operator_log import creation_denied, format_amounts, log_action
