@@ -267,7 +267,7 @@ class Submissions:
                     command, input_name=input_name_of(value), has_computed_lock=has_computed_lock
                 )
             commands.append(command)
-        if registered is None or registered.overlap is not None or "overlap" in options:
+        if registered is None or registered.lock is not None or own_lock is not None or "overlap" in options:
             commands = self._with_overlap(commands, registered, options)
         if uncompared := self.carried.uncompared:
             return [replace(command, uncompared_tags=uncompared) for command in commands]

@@ -72,7 +72,7 @@ from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.executions.read import read_run
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.replays import is_undone, replay
-from flowfabric.core.rules.shared.debounce import queue_behind_debounced
+from flowfabric.core.rules.shared.debounce import queue_submissions
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.locks import refuse_lock_of_ancestor
 from flowfabric.core.rules.shared.shares import ENDED, count_in_share, gather, should_split, split
@@ -144,6 +144,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
     # Some of the children may already have been created under an earlier lease, so load them together.
     if group.lease_epoch != parent.lease_epoch:
         work.read_all(Execution, ids)
+    created = []
     for position, (execution_id, given) in enumerate(zip(ids, args.children, strict=True), args.offset):
         child = work.read_new(Execution, execution_id)
         creation, revision = replace(given, execution_id=execution_id), parent.input_revision
@@ -151,7 +152,10 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         open_ticket = "" if child is None or is_terminal(child) else child.ticket
         if child is None:
             origin = seed_under(parent, parent.journal_generation, args.name, args.ordinal, position)
-            child = _create(work, parent, replace(creation, origin=origin), detach=args.detach)
+            created.append(_declared(work, parent, replace(creation, origin=origin), detach=args.detach))
+            child = add_execution(work, created[-1])
+            if not args.detach:
+                _inherit_budgets(parent, child)
         elif child.parent is None or child.removing_since is not None:
             raise errors.InvalidInput(field="execution_id", value=execution_id, rule="is in use")
         elif _has_succeeded(child) or not _run_again(work, parent, group, child, creation):
@@ -177,6 +181,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             _count(work, group, child)
         elif not open_ticket or child.ticket != open_ticket:
             _wait_for_siblings(group, child)
+    queue_submissions(work, created)
     _start_next(work, group)
     return ChildrenSubmitted(entry=entry, submit_from=_submit_from(parent, group, resumes=args.resumes))
 
@@ -243,16 +248,6 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         follows_state=args.follows_state,
     )
     return entry
-
-
-def _create(work: Work, parent: Execution, creation: CreateExecutionArgs, *, detach: bool) -> Execution:
-    creation = _declared(work, parent, creation, detach=detach)
-    child = add_execution(work, creation)
-    if not detach:
-        _inherit_budgets(parent, child)
-    elif creation.overlap is not None and creation.lock is not None:
-        queue_behind_debounced(work, child, creation.carried_tags, is_new=True)
-    return child
 
 
 def _declared(

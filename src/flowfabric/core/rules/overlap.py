@@ -46,7 +46,7 @@ from flowfabric.core.rules.lanes import find_lane, under_lane
 from flowfabric.core.rules.shared.debounce import (
     EARLIER_RUNS_MAX,
     carried_values,
-    debounced_id,
+    debounced_id_of,
     delayed_until,
     last_in_order,
     submission_order,
@@ -124,7 +124,7 @@ def _newest_ids(args: CreateExecutionArgs, now: int) -> list[str]:
         apart = f"{_lock_id(args)}/{digest(kind, OverlapAction.CANCEL, repr(carried))}"
         return [apart, shared] if policy.action is OverlapAction.CANCEL else [shared, apart]
     if policy.action is OverlapAction.DEBOUNCE:
-        return [debounced_id(_lock_id(args), kind, carried)]
+        return [debounced_id_of(args)]
     parts = [kind, policy.action, repr(carried)]
     of_format_3 = f"{_lock_id(args)}/{digest(*parts)}"
     parts.append(options_digest(args))
@@ -373,7 +373,8 @@ def _is_absorbed(work: Work, args: CreateExecutionArgs, other: Execution, items:
                 lock=args.lock,
             )
         is_local = is_in_lock_partition(args, other.execution_id)
-        if args.idempotency_key and is_local and (keyed := with_key_window(other.overlap or CLOSED, args)):
+        keyed = with_key_window(other.overlap or CLOSED, args) if args.idempotency_key and is_local else None
+        if keyed not in (None, other.overlap):
             work.edit(other).overlap = keyed
         return True
     use = _use_of(other)
@@ -402,7 +403,8 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
     """Replace the input and its start time, and restart the wait. Return False if that is not possible."""
     policy, start = use.policy, start_time(args) or 0
     # A start time may postpone the run only as far as any other submission could.
-    if start > min(max(use.not_before, work.now) + policy.wait_ms, use.due_by or SAFE_INTEGER_MAX):
+    latest_start = min(max(use.not_before, work.now) + policy.wait_ms, use.due_by or SAFE_INTEGER_MAX)
+    if start > max(work.now, latest_start):
         return False
     latest = SAFE_INTEGER_MAX if policy.at_most_ms is None else execution.created_at + policy.at_most_ms
     due_at = min(max(start, use.behind + 1, min(work.now + policy.wait_ms, latest)), SAFE_INTEGER_MAX)

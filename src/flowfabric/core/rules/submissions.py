@@ -49,6 +49,7 @@ from flowfabric.core.records import (
     Lane,
     Lock,
     LockUse,
+    NewestRun,
     Payload,
     handler_for,
     key_for,
@@ -63,7 +64,7 @@ from flowfabric.core.rules.declarations import (
     without_input_check,
 )
 from flowfabric.core.rules.lanes import find_lane, lane_subject, refuse_submission_in_lane, under_lane
-from flowfabric.core.rules.shared.debounce import queue_behind_debounced
+from flowfabric.core.rules.shared.debounce import debounced_id_of, queue_submissions
 from flowfabric.core.rules.shared.locks import lock_blocker
 from flowfabric.core.rules.shared.transitions import add_blocker, publish, publish_tags, time_blocker
 from flowfabric.core.state import is_terminal, public_state
@@ -100,7 +101,8 @@ def _first_reads(args: CreateExecutionArgs) -> tuple[Key, ...]:
     """Return the keys of the reservation and the lock. Listing the lock keeps its submissions in order."""
     if args.lock is None:
         return _reservation_keys(args)
-    return *_reservation_keys(args), key_for(Lock, lock_identity(args.namespace, args.lock))
+    lock = key_for(Lock, lock_identity(args.namespace, args.lock))
+    return *_reservation_keys(args), lock, key_for(NewestRun, debounced_id_of(args))
 
 
 class NeedsOverlap(Exception):
@@ -159,8 +161,8 @@ def create_execution(
     require_open_lane(lane, args)
     require_reserved(work, args)
     execution = add_execution(work, args)
-    if may_overlap and args.overlap is not None and args.lock is not None:
-        queue_behind_debounced(work, execution, args.carried_tags, is_new=True)
+    if may_overlap and args.lock is not None:
+        queue_submissions(work, [args])
     if args.may_be_awaited:
         keep_for_submitter(work, args, args.execution_id)
     shown = under_lane(execution, lane)

@@ -52,6 +52,7 @@ from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_o
 from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
 from flowfabric.core.rules.retention import is_keyed
+from flowfabric.core.rules.shared.debounce import queue_submissions
 from flowfabric.core.rules.submissions import as_given, create_execution, request_digest
 
 if TYPE_CHECKING:
@@ -158,6 +159,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         member = work.edit(work.execution(submission.execution_id))
         add_member(work, flow, member, name)
         members.append(member)
+    queue_submissions(work, executions)
     digests = [
         _input_digest(one, member.input_sha256) for one, member in zip(executions, members, strict=True)
     ]

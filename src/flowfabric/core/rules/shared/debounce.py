@@ -12,7 +12,7 @@ from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.filters import digest
 from flowfabric.core.merges import CLOSED
-from flowfabric.core.records import Execution, NewestRun, key_for
+from flowfabric.core.records import Execution, NewestRun, key_for, lock_identity
 from flowfabric.core.rules.shared.locks import is_waiting, waiting_runs
 from flowfabric.core.rules.shared.transitions import add_blocker, time_blocker
 from flowfabric.core.vocabulary import BlockerKind
@@ -20,6 +20,7 @@ from flowfabric.core.vocabulary import BlockerKind
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from flowfabric.contracts.executions import CreateExecutionArgs
     from flowfabric.core.work import Work
 
 EARLIER_RUNS_MAX: Final = 16
@@ -35,6 +36,12 @@ def debounced_id(lock_id: str, kind: str, carried: list[tuple[str, str]]) -> str
     return f"{lock_id}/{digest(kind, OverlapAction.DEBOUNCE, repr(carried))}"
 
 
+def debounced_id_of(args: CreateExecutionArgs) -> str:
+    """Return the ``debounced_id`` of a submission that has a lock."""
+    lock_id = lock_identity(args.namespace, args.lock or "")
+    return debounced_id(lock_id, args.execution_kind, carried_values(args.carried_tags, args.tags))
+
+
 def submission_order(at: int, execution_id: str) -> tuple[int, str]:
     """Return a key that sorts submissions. Generated ids increase within a millisecond."""
     return at, execution_id.rpartition(":")[2]
@@ -43,6 +50,18 @@ def submission_order(at: int, execution_id: str) -> tuple[int, str]:
 def delayed_until(execution: Execution) -> int | None:
     """Return the end of an execution's delay, or None if it is not delayed."""
     return next((one.until_ms for one in execution.blockers if one.kind is BlockerKind.TIME), None)
+
+
+def queue_submissions(work: Work, submissions: Iterable[CreateExecutionArgs]) -> None:
+    """Apply ``queue_behind_debounced`` to the executions that the rule has just added for submissions."""
+    locked = [args for args in submissions if args.lock is not None]
+    # Load each level of records at once, however many locks there are.
+    newest = filter(None, work.read_all(NewestRun, map(debounced_id_of, locked)))
+    uses = [run.overlap for run in work.read_all(Execution, (one.run_id for one in newest)) if run]
+    work.load(*(key_for(Execution, earlier) for use in uses if use for earlier in use.earlier_ids))
+    for args in locked if uses else ():
+        execution = work.edit(work.execution(args.execution_id))
+        queue_behind_debounced(work, execution, args.carried_tags, is_new=True)
 
 
 def queue_behind_debounced(
