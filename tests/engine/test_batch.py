@@ -75,9 +75,10 @@ async def test_an_answered_request_is_freed_without_the_garbage_collector(bed):
 async def test_commands_that_are_sent_together_share_one_commit(bed):
     await bed.create()
     bed.store.loads, bed.store.commits = 0, []
+    await bed.engine.execute_many([bed.creation(declared_parts=()) for _ in range(50)])
+    assert (len(bed.store.commits), bed.store.loads) == (1, 1)
     await bed.engine.execute_many([bed.creation() for _ in range(50)])
-    assert len(bed.store.commits) == 1
-    assert bed.store.loads == 1
+    assert (len(bed.store.commits), bed.store.loads) == (2, 3), "a list by name also looks for its lock"
 
 
 @pytest.mark.slow

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 from uuid import UUID
@@ -269,6 +268,7 @@ class Submissions:
             commands.append(command)
         if registered is None or registered.lock is not None or own_lock is not None or "overlap" in options:
             commands = self._with_overlap(commands, registered, options)
+        commands = with_ascending_ids(commands) if registered is None and len(commands) > 1 else commands
         if uncompared := self.carried.uncompared:
             return [replace(command, uncompared_tags=uncompared) for command in commands]
         return commands
@@ -327,7 +327,7 @@ class Submissions:
         creations = with_own_keys(await self.creations(engine(), handler, inputs, options))
         commands = self._failed_batches.resume(creations)
         try:
-            outcomes = await _execute_in_order(engine().execute_many, commands)
+            outcomes = await engine().execute_many(commands)
         except FlowFabricError as error:
             outcomes = [error] * len(commands)
         except BaseException:
@@ -394,7 +394,7 @@ class Submissions:
                 replace(command, execution_id=options.get("execution_id") or own_id, origin=own_id)
                 for command, own_id in zip(commands, own_ids, strict=True)
             ]
-            created, outcomes = [], await _execute_in_order(sender.execute_many, commands)
+            created, outcomes = [], await sender.execute_many(commands)
             for outcome, own_id in zip(outcomes, own_ids, strict=True):
                 if isinstance(outcome, FlowFabricError) and is_many:
                     # Put the execution ids in the error's details. The journal stores the details, so a
@@ -531,28 +531,6 @@ def _with_set_digests(command: CreateExecutionArgs, value: Any) -> CreateExecuti
     return replace(command, call_digests=submitted_digests(replace(command, input_payload=ordered)))
 
 
-async def _execute_in_order(
-    execute_many: Callable[[list[CreateExecutionArgs]], Awaitable[list[Any]]],
-    commands: list[CreateExecutionArgs],
-) -> list[Any]:
-    """Execute submissions so that those with the same lock join its queue in the given order.
-
-    Submissions with idempotency keys take two commits and can overtake each other, so each round has only one
-    of them for each lock.
-    """
-    if not any(command.lock and command.idempotency_key for command in commands):
-        return await execute_many(commands)
-    rounds: defaultdict[int, list[int]] = defaultdict(list)
-    earlier: Counter[str | int] = Counter()
-    for index, command in enumerate(commands):
-        rounds[earlier[command.lock or index]].append(index)
-        earlier[command.lock or index] += 1
-    outcomes: dict[int, Any] = {}
-    for indexes in rounds.values():
-        outcomes.update(zip(indexes, await execute_many([commands[index] for index in indexes]), strict=True))
-    return [outcomes[index] for index in range(len(commands))]
-
-
 def parts_left_open(lane: str | None, priority: int | None) -> tuple[DeclaredPart, ...]:
     """Return the settings that a submission by kind name takes from the published handler declaration.
 
@@ -583,6 +561,23 @@ def require_options_for_many(options: SubmitOptions) -> None:
         raise TypeError(
             "submit_many does not accept execution_id, which names one execution; use submit instead"
         )
+
+
+def with_ascending_ids(commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:
+    """Reassign the random partitions of a list's generated ids, so that the ids sort in the list's order.
+
+    Ids order the claims and timers of one millisecond, and with them the requests for a lock that the
+    submitter does not know.
+    """
+    ids = {
+        at: one.execution_id.rpartition(":")
+        for at, one in enumerate(commands)
+        if not (one.lock or one.quota_key)
+    }
+    ordered = list(commands)
+    for at, partition in zip(ids, sorted(parts[0] for parts in ids.values()), strict=True):
+        ordered[at] = replace(commands[at], execution_id=f"{partition}:{ids[at][2]}")
+    return ordered
 
 
 def with_own_keys(commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:

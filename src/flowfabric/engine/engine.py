@@ -35,6 +35,7 @@ from flowfabric.engine.operations import catalog as _catalog  # noqa: F401 - reg
 from flowfabric.engine.operations.events import Subscribing
 from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import OPERATIONS, operation_for
+from flowfabric.engine.operations.submission_lists import execute_in_lock_order, lockable_submissions
 from flowfabric.engine.outages import OUTDATED
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
@@ -268,9 +269,14 @@ class Engine(Subscribing, BaseEngine):
         self, requests: Sequence[tuple[Command[R], Envelope]]
     ) -> list[R | Exception]:
         """Execute several commands, bypassing the layers."""
+        if len(lockable_submissions(requests)) > 1:
+            return await execute_in_lock_order(self, requests, self._execute_together)
+        return await self._execute_together(requests)
+
+    async def _execute_together(self, requests: Sequence[tuple[Command[Any], Envelope]]) -> list[Any]:
         if not any(operation_for(command) for command, _ in requests if type(command) in OPERATIONS):
             return await self.decide(requests)
-        return await asyncio.gather(*(self._attempt(command, envelope) for command, envelope in requests))
+        return [*await asyncio.gather(*(self._attempt(command, envelope) for command, envelope in requests))]
 
     # The names of these two methods in earlier releases.
     carry_out, carry_out_many = execute_direct, execute_many_direct

@@ -92,12 +92,7 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     if DeclaredPart.INPUT in parts:
         require_fitting_input(declarations, args)
     newest = declarations[0]
-    if newest.lock is not None and args.lock is None and DeclaredPart.POLICY in parts:
-        args = replace(args, lock=newest.lock, is_handler_lock=True)
-    if args.lock is not None and DeclaredPart.POLICY in parts:
-        carried_tags = tuple(dict.fromkeys(newest.carried_tags + args.carried_tags))[:TAGS_MAX]
-        overlap = args.overlap and with_size_at_most(args.overlap, max_items(newest.input_schema))
-        args = replace(args, overlap=overlap or newest.overlap, carried_tags=carried_tags)
+    args = with_declared_lock(args, newest)
     return replace(
         args,
         lane_id=newest.lane_id if DeclaredPart.LANE in parts else args.lane_id,
@@ -105,6 +100,17 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
         policy=with_early_parts(args.policy, newest.policy) if DeclaredPart.POLICY in parts else args.policy,
         declared_parts=(),
     )
+
+
+def with_declared_lock(args: CreateExecutionArgs, declaration: HandlerDeclaration) -> CreateExecutionArgs:
+    """Fill in the lock and the overlap policy of a submission by name."""
+    if DeclaredPart.POLICY not in args.declared_parts or (args.lock is None and declaration.lock is None):
+        return args
+    if args.lock is None:
+        args = replace(args, lock=declaration.lock, is_handler_lock=True)
+    carried_tags = tuple(dict.fromkeys(declaration.carried_tags + args.carried_tags))[:TAGS_MAX]
+    overlap = args.overlap and with_size_at_most(args.overlap, max_items(declaration.input_schema))
+    return replace(args, overlap=overlap or declaration.overlap, carried_tags=carried_tags)
 
 
 def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:

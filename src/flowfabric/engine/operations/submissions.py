@@ -27,7 +27,7 @@ from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.declarations import without_input_check
 from flowfabric.core.rules.overlap import is_in_lock_partition
 from flowfabric.core.rules.submissions import request_digest
-from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.operations.registry import operation, unwrap
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
+    from flowfabric.stores.base import Store
 
 R = TypeVar("R")
 
@@ -68,14 +69,19 @@ def has_key(args: CreateExecutionArgs) -> bool:
 async def create_with_key(
     engine: Context, args: CreateExecutionArgs, envelope: Envelope
 ) -> CreateExecutionResult:
-    """Look up the latest execution with the key if the store has shards; see ``create_once``."""
+    """Create the execution of a submission that has an idempotency key; see ``create_once``."""
+    return await create_once(engine, args, envelope, keyed_ids=await find_keyed(engine.store, args))
+
+
+async def find_keyed(store: Store, args: CreateExecutionArgs) -> tuple[str, ...]:
+    """Return the id of the latest execution with the submission's key, if the store has shards."""
     rows = []
-    if any(map(engine.store.place_of, _SPREAD_KEYS)):
+    if any(map(store.place_of, _SPREAD_KEYS)):
         scope = index_scope(args.namespace, key_term(args.idempotency_key or ""))
         with suppress(errors.StoreError, TimeoutError):
             async with asyncio.timeout(LOOKUP_S):
-                rows = await engine.store.read_index(TAGGED, scope, limit=1, descending=True)
-    return await create_once(engine, args, envelope, keyed_ids=tuple(member for _, member in rows))
+                rows = await store.read_index(TAGGED, scope, limit=1, descending=True)
+    return tuple(member for _, member in rows)
 
 
 async def create_once(
@@ -87,6 +93,21 @@ async def create_once(
         IdempotencyConflict: the key is bound to a request with different content.
         InvalidInput: see ``create_execution``.
     """
+    for _ in range(TRIES_MAX):
+        creation = await reserve_key(engine, args, envelope, keyed_ids)
+        [result] = await engine.decide([(creation, envelope)])
+        if not isinstance(result, errors.Contention):
+            break
+    return await bind_key(engine, args, envelope, creation.execution_id, unwrap(result))
+
+
+async def reserve_key(
+    engine: Decider, args: CreateExecutionArgs, envelope: Envelope, keyed_ids: tuple[str, ...]
+) -> CreateExecutionArgs:
+    """Reserve a submission's key, and return the command that creates its execution under the reserved id.
+
+    That is an earlier request's id if it has reserved the key, even if it created no execution.
+    """
     assert args.idempotency_key is not None
     reserving = ReserveIdempotencyKeyArgs(
         namespace=args.namespace,
@@ -97,35 +118,37 @@ async def create_once(
         submission=args,
         keyed_ids=keyed_ids,
     )
+    reserved = await engine.execute(reserving, namespace=envelope.namespace)
     # The command that reserves the key validates the input, so it need not be validated again.
-    args = without_input_check(args)
-    for _ in range(TRIES_MAX):
-        reserved = await engine.execute(reserving, namespace=envelope.namespace)
-        # If an earlier request reserved the key but created no execution, create it now under the reserved
-        # id.
-        [result] = await engine.decide([(replace(args, execution_id=reserved.execution_id), envelope)])
-        if not isinstance(result, errors.Contention):
-            break
-    if isinstance(result, Exception):
-        raise result
-    created: CreateExecutionResult = result
-    if created.execution_id == reserved.execution_id:
-        is_listed = reserved.execution_id != args.execution_id  # by the request that has bound the key
+    return replace(without_input_check(args), execution_id=reserved.execution_id)
+
+
+async def bind_key(
+    engine: Decider,
+    args: CreateExecutionArgs,
+    envelope: Envelope,
+    reserved_id: str,
+    created: CreateExecutionResult,
+) -> CreateExecutionResult:
+    """Bind a submission's key to the execution that it has got, and return ``created``."""
+    assert args.idempotency_key is not None
+    if created.execution_id == reserved_id:
+        is_listed = reserved_id != args.execution_id  # by the request that has bound the key
     else:
         is_listed = is_in_lock_partition(args, created.execution_id)  # by the overlap rule
     if isinstance(created, ExecutionDuplicate) and not is_listed:
         joining = NoteJoinedKeyArgs(
             namespace=args.namespace,
-            idempotency_key=reserving.idempotency_key,
+            idempotency_key=args.idempotency_key,
             execution_id=created.execution_id,
         )
         await engine.execute(joining, namespace=envelope.namespace)
-    if created.execution_id != reserved.execution_id:
+    if created.execution_id != reserved_id:
         # An overlap policy gave the submission another execution.
         rebinding = RebindIdempotencyKeyArgs(
             namespace=args.namespace,
-            idempotency_key=reserving.idempotency_key,
-            reserved_id=reserved.execution_id,
+            idempotency_key=args.idempotency_key,
+            reserved_id=reserved_id,
             execution_id=created.execution_id,
         )
         await engine.execute(rebinding, namespace=envelope.namespace)

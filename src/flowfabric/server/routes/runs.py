@@ -18,7 +18,7 @@ from flowfabric.client.documents import NO_VALUE, RunAnswer, given_json, run_doc
 from flowfabric.client.flow_documents import FlowDocument, build_flow
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
-from flowfabric.client.submissions import Submissions
+from flowfabric.client.submissions import Submissions, with_ascending_ids
 from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.check import check
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
@@ -137,7 +137,7 @@ async def submit_runs(request: ApiRequest) -> Response:
         raise errors.InvalidInput(field="runs", rule=f"at most {RUNS_MAX} runs")
     commands = [await _creation(request, document, position) for position, document in enumerate(documents)]
     outcomes = await request.engine.execute_many(
-        commands, namespace=request.namespace, actor=request.principal.name
+        with_ascending_ids(commands), namespace=request.namespace, actor=request.principal.name
     )
     replies = []
     for outcome in outcomes:
