@@ -25,6 +25,7 @@ from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import Execution, Lock, key_for
 from flowfabric.core.work import WorkingSet
 from flowfabric.engine.commits import affected_by, build_commit
+from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide, freezes_for, load, run_rule, try_to_decide
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
@@ -95,7 +96,6 @@ class Batcher:
         observer: Observer | None,
     ) -> None:
         self._store = store
-        self._confirm = getattr(store, "confirm", None)
         self._cache = cache
         self._notifier = notifier
         self._envelope = envelope
@@ -428,8 +428,8 @@ class Batcher:
                     # created again when the command that sent the message is retried.
                     request.prefetch = request.work.seen.union(request.prefetch)
                     again.append(request)
-        if commit is None and self._confirm is not None and any(request.work.seen for request in batch):
-            await self._confirm(shard)
+        if commit is None and any(request.work.seen for request in batch):
+            await confirm_reads(self._store, shard)
         working_set.clear(outdated)
         return commit, batch, again
 

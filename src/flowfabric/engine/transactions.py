@@ -23,6 +23,7 @@ from flowfabric.core.work import Envelope, WorkingSet
 from flowfabric.engine.batch import CONFLICTS_MAX
 from flowfabric.engine.coded_inputs import unfit_inputs
 from flowfabric.engine.commits import build_commit
+from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.overlap import with_overlaps
@@ -108,8 +109,7 @@ class InlineEngine:
             await decide(self.store, batch, working_set)
             commit = build_commit([request.work for request in batch], working_set)
             with suppress(Conflict):
-                if commit is not None:
-                    await self.store.commit(commit)
+                await (confirm_reads(self.store) if commit is None else self.store.commit(commit))
                 break
         else:
             raise errors.TransactionOutdated(_OUTDATED)

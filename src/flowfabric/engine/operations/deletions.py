@@ -26,6 +26,7 @@ from flowfabric.core.rules.deletions import DELETED, FLOW_DELETED, erased, in_fl
 from flowfabric.core.rules.joined_keys import joined_keys_scope
 from flowfabric.core.rules.retention import KEPT, is_child_of
 from flowfabric.core.state import is_terminal
+from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.operations.lists import (
     load_all,
     load_executions,
@@ -66,6 +67,7 @@ async def delete_execution(
         engine, [args.execution_id], args.reason, envelope, dry_run=args.dry_run
     )
     if isinstance(result, errors.ExecutionNotFound):
+        await confirm_reads(engine.store, engine.store.place_of(key_for(Execution, args.execution_id)))
         result = await _deleted_before(engine, envelope, execution_id=args.execution_id) or result
     is_merged = own is not None and own.overlap is not None and own.overlap.submissions > 1
     return ExecutionsDeleted(executions=unwrap(result), is_merged=is_merged)
@@ -109,6 +111,7 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
     flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
     is_expiring = flow is not None and flow.removing_since is not None and not flow.is_deleted
     if flow is None or is_expiring or envelope.namespace not in (None, flow.namespace):
+        await confirm_reads(engine.store, engine.store.place_of(key_for(Flow, flow_identity(args.flow_id))))
         if (deleted := await _deleted_before(engine, envelope, flow_id=args.flow_id)) is None:
             raise errors.FlowNotFound(flow_id=args.flow_id)
         return ExecutionsDeleted(executions=deleted)

@@ -49,6 +49,7 @@ from flowfabric.core.rules.flows.graph import (
 from flowfabric.core.rules.flows.joins import counted_as
 from flowfabric.core.rules.flows.members import CANCELLING, MEMBERS_SHOWN_MAX
 from flowfabric.core.state import public_state
+from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.operations.bulk import REFUSALS_KEPT, refusals_among
 from flowfabric.engine.operations.lists import (
     load_all,
@@ -177,6 +178,8 @@ async def replay_flow(engine: Context, args: ReplayFlowArgs, envelope: Envelope)
         for member in ended
         if public_state(member) in REPLAYED_STATES
     }
+    if not generations:
+        await confirm_reads(engine.store, engine.store.place_of(key_for(Flow, flow_identity(args.flow_id))))
     dropped = {member.execution_id: member.replay_count for member in ended if counted_as(member) == DROPPED}
     upstreams, unvisited = unmet_upstreams(graph), list(generations)
     while unvisited:

@@ -79,13 +79,6 @@ async def attest(connections: Connections, required_level: str | None) -> Durabi
     return Durability(level=level, store="postgres", settings={name: row[name] for name in _SETTINGS})
 
 
-def waits_for_standby(durability: Durability) -> bool:
-    """Return whether commits wait for a synchronous standby, or may do so because a setting is hidden."""
-    settings = durability.settings
-    is_local = settings["synchronous_commit"] in ("off", "local")
-    return bool(settings["synchronous_standby_names"]) and not is_local
-
-
 def warn_of_risks(settings: Settings) -> None:
     """Log a warning if a connection to a remote host is open to eavesdropping or impersonation."""
     for link in settings.links():

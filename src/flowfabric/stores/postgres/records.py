@@ -51,6 +51,12 @@ It is false after a failover, restart or restore, until ``skip_lost_numbers`` ha
 """
 _CLOCK_MS: Final = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
 
+_WAITS_FOR_STANDBY: Final = (
+    "current_setting('synchronous_standby_names', true) IS DISTINCT FROM '' "
+    "AND coalesce(current_setting('synchronous_commit', true), '') NOT IN ('off', 'local')"
+)
+"""Whether commits wait for a synchronous standby, or may do so because a setting is hidden."""
+
 
 class State(msgspec.Struct, frozen=True):
     """The store's clock values, with the server's time when they were read."""
@@ -123,7 +129,7 @@ class Statements:
         self.write_commit: Final = f"SELECT * FROM {schema}.apply_records($1::text::jsonb, $2)"
         # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
         # clock is read after the records.
-        clock = f"SELECT NULL, NULL, NULL, {times}, {is_current} {now}"
+        clock = f"SELECT NULL, ({_WAITS_FOR_STANDBY})::int, NULL, {times}, {is_current} {now}"
         parts = [
             f"SELECT key, version, data, NULL::bigint, NULL::bigint, NULL::bigint, NULL::boolean "
             f"FROM {schema}.{table} WHERE key = ANY(${number})"
@@ -301,6 +307,11 @@ def loaded(keys: Iterable[Key], rows: Sequence[Any], clock: StoreClock) -> Loade
         now=clock.read(mark_ms, offset_ms, server_ms=clock_ms),
         rows=[loaded_row(key, *stored.get(stored_key(key), ())) for key in keys],
     )
+
+
+def waits_for_standby(rows: Sequence[Any]) -> bool:
+    """Return whether commits waited for a standby at a ``load``. Its clock row has that as its version."""
+    return bool(rows[-1][1])
 
 
 def taken(rows: Sequence[Any]) -> list[Taken]:

@@ -37,7 +37,7 @@ from flowfabric.stores.postgres.locks import Suspects
 from flowfabric.stores.postgres.log import PendingCommits
 from flowfabric.stores.postgres.merged_reads import MergedReads
 from flowfabric.stores.postgres.notifications import ChangeListener
-from flowfabric.stores.postgres.preflight import LEVELS, attest, waits_for_standby, warn_of_risks
+from flowfabric.stores.postgres.preflight import LEVELS, attest, warn_of_risks
 from flowfabric.stores.postgres.records import State, Statements
 from flowfabric.stores.postgres.schema import (
     MIGRATIONS,
@@ -160,7 +160,7 @@ class PostgresStore(PackedLog):
     async def _open(self) -> Durability:
         warn_of_risks(self.settings)
         await self._connections.open()
-        durability = await self._attest(self._required_level)
+        durability = await attest(self._connections, self._required_level)
         self._format = STORE_FORMAT if self._upgrade else await readable_format(self._connections)
         if self._format == STORE_FORMAT:
             await migrate_schema(self._connections)
@@ -191,12 +191,7 @@ class PostgresStore(PackedLog):
             )
 
     async def attest(self) -> Durability:
-        return await self._attest(LEVELS[0])
-
-    async def _attest(self, required_level: str | None) -> Durability:
-        durability = await attest(self._connections, required_level)
-        self._waits_for_standby = waits_for_standby(durability)
-        return durability
+        return await attest(self._connections, LEVELS[0])
 
     async def has_newer_format(self) -> bool:
         table = f"{quoted(self.settings.schema)}.migration"
@@ -222,6 +217,7 @@ class PostgresStore(PackedLog):
             return Loaded(now=cached_now, rows=[])
         rows = await self._fetch_current(self._statements.load, by_table(wanted))
         self._server_time.update(*rows[-1][3:6])
+        self._waits_for_standby = records.waits_for_standby(rows)
         return records.loaded(wanted, rows, self.clock)
 
     async def load_data(self, kind: str, identities: Collection[str], containing: bytes) -> list[bytes]:

@@ -92,7 +92,7 @@ class BorrowedDatabase:
         self._statements = Statements(quoted(settings.schema))
         self._lock_timeout_ms = 0
         self._idle_timeout_ms = 0
-        self._has_snapshot = False
+        self._has_snapshot = self._waits_for_standby = False
 
     async def begin(self) -> None:
         with self._translate_errors():
@@ -131,6 +131,7 @@ class BorrowedDatabase:
         rows = await self._rows(self._statements.load, [TEXTS] * len(TABLES), _LOADED, by_table(wanted))
         rows.sort(key=lambda row: row[0] is None)  # the clock row has no key and must come last
         loaded = records.loaded(wanted, rows, self._clock)
+        self._waits_for_standby = records.waits_for_standby(rows)
         if self._has_snapshot and wanted:
             versions: dict[str, dict[str, int]] = {table: {} for table in TABLES}
             for key, version, _ in loaded.rows:
@@ -158,6 +159,13 @@ class BorrowedDatabase:
         if conflicts:
             raise Conflict(frozenset(restored_key(name) for name in conflicts))
         return int(version)
+
+    async def confirm(self, shard: int) -> None:
+        """Make the application's commit wait for the standby, even if the transaction writes nothing else."""
+        if self._waits_for_standby:
+            with self._translate_errors():
+                await self._client.run(f"SAVEPOINT {SAVEPOINT}", self._statements.confirm)
+            await self.undo()  # The lock is released, but remains in the write-ahead log.
 
     async def _rows(
         self, sql: str, types: Iterable[str], columns: tuple[str, ...], values: list[Any]
