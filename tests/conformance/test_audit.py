@@ -693,6 +693,7 @@ def test_every_index_names_the_record_that_owns_a_row():
     members = {
         indexes.DUE_DELETION: "flow/member",
         indexes.DUE_HEADROOM: "budget/member",
+        indexes.DEFERRED_LOCKS: "execution/order ticket id",
         indexes.DUE_LOCK: "lock ticket id",
         indexes.DUE_LOCK_CHECK: "lock ticket id",
     }

@@ -113,6 +113,8 @@ JOURNAL: Final = "journal"
 CHILDREN: Final = "children"
 LOCKED: Final = "locked"
 """The index of unfinished executions that have a lock, by lock and kind; see ``locked_scope``."""
+DEFERRED_LOCKS: Final = "deferred_locks"
+"""The rows of ``DUE_LOCK`` that applications' transactions have requested, by the lock's identity."""
 LOCKS: Final = "locks"
 """The index of each namespace's locks by name: those with a queue, then the held ones, then the rest."""
 WAITERS: Final = "waiters"
@@ -233,6 +235,7 @@ NAMES: Final = PRIMARY | {
     JOURNAL,
     CHILDREN,
     LOCKED,
+    DEFERRED_LOCKS,
     LOCKS,
     WAITERS,
     ATTACHED,
@@ -400,14 +403,15 @@ def kind_scope(namespace: str, kind: str) -> str:
 def lock_row(record: Record | None) -> IndexRow | None:
     """Return the outbox row of a lock that is requested, granted or released, or None if there is no change.
 
-    The member consists of the kind of the record, the ticket and the lock's identity.
+    The member consists of the record's kind with any ``deferred_order``, the ticket and the lock's identity.
     """
     if type(record) is Execution:
         use = record.lock
         if use is None or use.phase is not LockPhase.NEW or len(record.blockers) != 1:
             return None
-        at, ticket, lock_id = use.due_since or record.last_transition_at, record.ticket, record.lock_id
-    elif type(record) is LockRelease:
+        member = f"{record.KIND}{use.deferred_order} {record.ticket} {record.lock_id}"
+        return DUE_LOCK, "", use.due_since or record.last_transition_at, member
+    if type(record) is LockRelease:
         at, ticket, lock_id = record.due_at, record.ticket, record.lock_id
     elif type(record) is Lock and record.granting_at is not None:
         at, ticket, lock_id = record.granting_at, record.holder, record.identity
@@ -504,6 +508,8 @@ def _attached_rows(execution: Execution) -> set[IndexRow]:
     if execution.lock is not None:
         scope = locked_scope(execution.namespace, execution.lock.name, execution.execution_kind)
         rows.add((LOCKED, scope, execution.created_at, member))
+        if execution.lock.deferred_order and (row := lock_row(execution)):
+            rows.add((DEFERRED_LOCKS, execution.lock_id, *row[2:]))
     return rows
 
 

@@ -856,8 +856,9 @@ def owner_key(row: IndexRow) -> Key:
     index, scope, _, member = row
     if index in (indexes.SCHEDULES, indexes.QUOTAS, indexes.DECLARATIONS, indexes.LOCKS):
         member = member.rpartition(" ")[2]
-    if index in (indexes.DUE_LOCK, indexes.DUE_LOCK_CHECK):
+    if index in (indexes.DUE_LOCK, indexes.DUE_LOCK_CHECK, indexes.DEFERRED_LOCKS):
         kind, ticket, lock_id = member.split(" ")
+        kind = kind.partition("/")[0]
         identities = {Lock.KIND: lock_id, Execution.KIND: execution_of_ticket(ticket)}
         return f"{kind}/{identities.get(kind, ticket)}"
     if index == indexes.WAITPOINTS:

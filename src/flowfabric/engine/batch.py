@@ -27,6 +27,7 @@ from flowfabric.core.work import WorkingSet
 from flowfabric.engine.commits import affected_by, build_commit
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide, freezes_for, load, run_rule, try_to_decide
+from flowfabric.engine.deferred_locks import EarlierRequests
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
 from flowfabric.engine.parked import ParkedCommands, mark_blocked
@@ -241,17 +242,25 @@ class Batcher:
         self, shard: int, batch: list[Request], backlog: list[outbox.Entry] | None
     ) -> None:
         store, cache, working_set = self._store, self._cache, WorkingSet(self._cache)
+        deferred = EarlierRequests(store)
         try:
             while batch:
                 async with self._deciding[shard]:
                     slow = await try_to_decide(store, batch, working_set, cache, BATCH_LOADS_MAX)
-                    if not slow:
-                        decided = batch + await self._decide_outbox(batch, working_set, shard)
-                        if offered := self._planner.arrivals.wanted_of(working_set):
-                            claims = await self._decide_claims(offered, working_set)
-                            batch, decided = batch + claims, decided + claims
+                    decided, earlier = batch, list[outbox.Entry]()
+                    if not slow and self.dispatches and outbox.has_local_work(working_set):
+                        decided = batch + await self._decide_messages(batch, working_set)
+                        earlier = await deferred.next_page(working_set)
+                        decided += await self._decide_lock_changes(decided, working_set, shard)
+                    if not (slow or earlier) and (offered := self._planner.arrivals.wanted_of(working_set)):
+                        claims = await self._decide_claims(offered, working_set)
+                        batch, decided = batch + claims, decided + claims
                 if slow:
                     batch = await self._set_aside(shard, batch, slow, backlog)
+                    working_set.clear(())
+                    continue
+                if earlier:
+                    await self._dispatch(earlier)
                     working_set.clear(())
                     continue
                 with self._cache.writing([key for request in decided for key in request.work.writes]):
@@ -265,17 +274,23 @@ class Batcher:
                     await _back_off(max(request.conflicts for request in batch))
                     await self._run(freezes_for(batch), backlog)
         except Exception as error:  # noqa: BLE001 - passed on to the callers
-            if isinstance(error, errors.StoreUnreachable):
-                # Clear the cache, because after a failover the new server may lack the latest commits.
-                self._cache.clear()
-            batch = [request for request in batch if request.waiter is not None]
-            for request in batch:
-                if len(batch) > 1 and _may_be_caused_by_data(error):
-                    await self._run_in_shard(shard, [request], backlog)
-                else:
-                    request.finish(error)
+            await self._fail(shard, batch, error, backlog)
         finally:
             _abandon(batch)
+
+    async def _fail(
+        self, shard: int, batch: list[Request], error: Exception, backlog: list[outbox.Entry] | None
+    ) -> None:
+        """Answer a batch with a store's error, or run each request alone if one may have caused it."""
+        if isinstance(error, errors.StoreUnreachable):
+            # Clear the cache, because after a failover the new server may lack the latest commits.
+            self._cache.clear()
+        batch = [request for request in batch if request.waiter is not None]
+        for request in batch:
+            if len(batch) > 1 and _may_be_caused_by_data(error):
+                await self._run_in_shard(shard, [request], backlog)
+            else:
+                request.finish(error)
 
     async def _set_aside(
         self, shard: int, batch: list[Request], slow: list[Request], backlog: list[outbox.Entry] | None
@@ -309,15 +324,6 @@ class Batcher:
                 request.finish(errors.Contention(operation=request.rule.name, tries=CONFLICTS_MAX))
         return [request for request in aside if request.waiter is not None]
 
-    async def _decide_outbox(
-        self, batch: list[Request], working_set: WorkingSet, shard: int
-    ) -> list[Request]:
-        """Decide the follow-up work that can share a batch's commit, and return its requests."""
-        if not outbox.has_local_work(working_set):
-            return []
-        messages = await self._decide_messages(batch, working_set)
-        return messages + await self._decide_lock_changes(batch + messages, working_set, shard)
-
     async def _decide_messages(self, batch: list[Request], working_set: WorkingSet) -> list[Request]:
         """Deliver a batch's outbox messages in the commit that sends them, if they stay within the shard.
 
@@ -328,14 +334,14 @@ class Batcher:
             The delivery requests that change at least one record.
         """
         commands = outbox.local_deliveries([request.work for request in batch], working_set.now)
-        return await self._decide_follow_ups(commands, working_set) if commands and self.dispatches else []
+        return await self._decide_follow_ups(commands, working_set) if commands else []
 
     async def _decide_lock_changes(
         self, decided: list[Request], working_set: WorkingSet, shard: int
     ) -> list[Request]:
         """Queue, grant and release locks in the commit that causes it, if they stay within the shard."""
         changing: list[Request] = []
-        for _ in range(LOCK_ROUNDS if self.dispatches else 0):
+        for _ in range(LOCK_ROUNDS):
             members = outbox.local_lock_changes(
                 [request.work for request in decided],
                 working_set,
@@ -442,10 +448,11 @@ class Batcher:
         if backlog is not None:
             backlog += entries
         elif entries and self.dispatches:
-            dispatcher = outbox.Dispatcher(
-                self._store, self._execute_now, self._envelope(outbox.ACTOR), entries
-            )
-            self._notifier.publish(map(due_topic, await dispatcher.run()))
+            await self._dispatch(entries)
+
+    async def _dispatch(self, entries: list[outbox.Entry]) -> None:
+        dispatcher = outbox.Dispatcher(self._store, self._execute_now, self._envelope(outbox.ACTOR), entries)
+        self._notifier.publish(map(due_topic, await dispatcher.run()))
 
     async def _execute_now(
         self, commands: Sequence[Command[Any]], actor: str, backlog: list[outbox.Entry]

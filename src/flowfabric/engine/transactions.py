@@ -18,13 +18,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
-from flowfabric.core.records import KindDeclarations, kind_identity
+from flowfabric.contracts.flows import SubmitFlowArgs
+from flowfabric.core.commands import NoteJoinedKeyArgs, SubmitOverlappingArgs
+from flowfabric.core.records import Execution, KindDeclarations, NewestRun, key_for, kind_identity
 from flowfabric.core.work import Envelope, WorkingSet
 from flowfabric.engine.batch import CONFLICTS_MAX
 from flowfabric.engine.coded_inputs import unfit_inputs
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide
+from flowfabric.engine.deferred_locks import defer_requests
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import unwrap
@@ -42,6 +45,8 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
+_SUBMITTING: Final = (CreateExecutionArgs, SubmitOverlappingArgs, NoteJoinedKeyArgs, SubmitFlowArgs)
+_RUN_PREFIXES: Final = key_for(Execution, ""), key_for(NewestRun, "")
 _OUTDATED: Final = (
     "other processes kept changing the same records. Roll the transaction back and run it again."
 )
@@ -107,15 +112,16 @@ class InlineEngine:
         for _ in range(CONFLICTS_MAX):
             working_set = WorkingSet()
             await decide(self.store, batch, working_set)
+            defer_requests(working_set)
+            for request in batch:
+                _release_runs(request)
             commit = build_commit([request.work for request in batch], working_set)
             with suppress(Conflict):
                 await (confirm_reads(self.store) if commit is None else self.store.commit(commit))
                 break
         else:
             raise errors.TransactionOutdated(_OUTDATED)
-        return await with_overlaps(
-            self, self.store, requests, [request.answer for request in batch], is_borrowed=True
-        )
+        return await with_overlaps(self, self.store, requests, [request.answer for request in batch])
 
     async def _refuse_unfit_inputs(self, commands: Sequence[object]) -> None:
         async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:
@@ -140,6 +146,16 @@ class InlineEngine:
             namespace=self.namespace,
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
         )
+
+
+def _release_runs(request: Request) -> None:
+    """Keep a submission's commit from locking the runs that it has only looked at.
+
+    Overlapping transactions would share such a lock without a break, and the run could never begin or end.
+    The submission takes effect as of its load instead.
+    """
+    if isinstance(request.command, _SUBMITTING):
+        request.work.reads -= {key for key in request.work.reads if key.startswith(_RUN_PREFIXES)}
 
 
 _locks: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()

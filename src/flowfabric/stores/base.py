@@ -215,9 +215,15 @@ class Borrowed(RecordStore, Protocol):
         """Roll back to the savepoint set by ``begin``. This is harmless if the transaction has ended."""
 
     async def read_index(
-        self, index: str, scope: str, *, limit: int, descending: bool
+        self,
+        index: str,
+        scope: str,
+        *,
+        after: tuple[int, str] | None = None,
+        limit: int,
+        descending: bool = False,
     ) -> list[tuple[int, str]]:
-        """Return the first or last rows of an index scope, as the transaction sees them."""
+        """Return rows of an index scope, as the transaction sees them."""
 
 
 class Store(RecordStore, Protocol):

@@ -48,6 +48,8 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """When to check that a lock in another partition still has the ticket in its queue."""
     state_set_after: int = 0
     """See ``CompleteExecutionArgs``. A fork that makes this call again has yet to change the state."""
+    deferred_order: str = ""
+    """A key that sorts the requests of one millisecond, if this one was made in a transaction."""
 
 
 class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

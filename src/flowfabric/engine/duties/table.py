@@ -146,7 +146,7 @@ _ALWAYS: Final = (
     Duty(
         "admission_return", indexes.DUE_PENDING_RELEASE, 15_000, apply_pending_release, forget_pending_release
     ),
-    # Submissions of `ff.within` are not dispatched, so they join their locks through this duty.
+    # Submissions of `ff.within` join their locks through this duty, unless a later request comes first.
     Duty("lock_changes", indexes.DUE_LOCK, 1_000, start_lock_change, finish_lock_change),
     Duty("lock_checks", indexes.DUE_LOCK_CHECK, 60_000, finish_lock_change, is_recheck=True),
     Duty("schedules", indexes.DUE_SCHEDULE, 1_000, _each(commands.TickScheduleArgs)),

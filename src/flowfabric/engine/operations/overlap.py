@@ -6,7 +6,7 @@ therefore goes to the ordinary rule first, which raises ``NeedsOverlap``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CancelExecutionArgs
@@ -16,7 +16,7 @@ from flowfabric.core.filters import OVERLAP
 from flowfabric.core.indexes import LOCKED, locked_scope
 from flowfabric.core.rules.overlap import superseded_by
 from flowfabric.core.rules.submissions import NeedsOverlap
-from flowfabric.engine.operations.lists import index_pages, members
+from flowfabric.engine.operations.lists import members
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,14 +37,8 @@ async def with_overlaps(
     store: Store | Borrowed,
     requests: Sequence[tuple[Command[Any], Envelope]],
     results: list[Any],
-    *,
-    is_borrowed: bool = False,
 ) -> list[Any]:
-    """Replace each ``NeedsOverlap`` among the results of some requests by the submission's outcome.
-
-    In a user's transaction (``is_borrowed``), only ``Debounce`` reads the index, which it needs to keep its
-    inputs in order. The other policies find only the newest execution that was submitted with a policy.
-    """
+    """Replace each ``NeedsOverlap`` among the results of some requests by the submission's outcome."""
     waiting = [index for index, result in enumerate(results) if type(result) is NeedsOverlap]
     if not waiting:
         return results
@@ -54,10 +48,9 @@ async def with_overlaps(
         for index in waiting:
             submission = results[index].submission
             scope = locked_scope(submission.namespace, submission.lock, submission.execution_kind)
-            reads_index = not is_borrowed or submission.overlap.action is OverlapAction.DEBOUNCE
-            if reads_index and (scope, submission.overlap.action) not in found:
+            if (scope, submission.overlap.action) not in found:
                 found[scope, submission.overlap.action] = await _open_ids(store, scope, submission)
-            open_ids = found.get((scope, submission.overlap.action), ())
+            open_ids = found[scope, submission.overlap.action]
             commands.append(
                 (SubmitOverlappingArgs(submission=submission, open_ids=open_ids), requests[index][1])
             )
@@ -73,13 +66,13 @@ async def _open_ids(store: Store | Borrowed, scope: str, submission: CreateExecu
     assert submission.overlap is not None
     if submission.overlap.action in (OverlapAction.SKIP, OverlapAction.DEBOUNCE):
         return tuple(members(await store.read_index(LOCKED, scope, limit=NEWEST_ROWS, descending=True)))
-    ids: list[str] = []
-    if submission.overlap.action is OverlapAction.CANCEL:
-        async for rows in index_pages(cast("Store", store), LOCKED, scope, PAGE):
-            ids += members(rows)
-            if len(rows) < PAGE:
-                break
-    return tuple(ids)
+    rows: list[tuple[int, str]] = []
+    has_more = submission.overlap.action is OverlapAction.CANCEL
+    while has_more:
+        page = await store.read_index(LOCKED, scope, after=rows[-1] if rows else None, limit=PAGE)
+        rows += page
+        has_more = len(page) == PAGE
+    return tuple(members(rows))
 
 
 async def _cancel_rest(engine: Decider, outcome: Overlapped, envelope: Envelope) -> Any:

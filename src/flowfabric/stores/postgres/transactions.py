@@ -141,12 +141,19 @@ class BorrowedDatabase:
         return loaded
 
     async def read_index(
-        self, index: str, scope: str, *, limit: int, descending: bool
+        self,
+        index: str,
+        scope: str,
+        *,
+        after: tuple[int, str] | None = None,
+        limit: int,
+        descending: bool = False,
     ) -> list[tuple[int, str]]:
         sql, values = self._statements.read_index(
-            index, scope, after=None, upto=None, limit=limit, descending=descending
+            index, scope, after=after, upto=None, limit=limit, descending=descending
         )
-        rows = await self._rows(sql, (TEXT, TEXT, BIGINT), ("sort", "member"), values)
+        types = (TEXT, TEXT, *((BIGINT, TEXT) if after else ()), BIGINT)
+        rows = await self._rows(sql, types, ("sort", "member"), values)
         return [(sort, member) for sort, member in rows]
 
     async def commit(self, commit: Commit) -> int:

@@ -150,10 +150,16 @@ class BorrowedFile:
         return records.load_records(self._connection, keys, self._clock)
 
     async def read_index(
-        self, index: str, scope: str, *, limit: int, descending: bool
+        self,
+        index: str,
+        scope: str,
+        *,
+        after: tuple[int, str] | None = None,
+        limit: int,
+        descending: bool = False,
     ) -> list[tuple[int, str]]:
         return records.read_index(
-            self._connection, index, scope, after=None, upto=None, limit=limit, descending=descending
+            self._connection, index, scope, after=after, upto=None, limit=limit, descending=descending
         )
 
     async def commit(self, commit: Commit) -> int:
