@@ -9,16 +9,17 @@ import tempfile
 from pathlib import Path
 
 from tests.doors.cases import generate
+from tests.doors.lock_trial import LockTrial
 from tests.doors.trial import Trial
 from tests.simulations import store_url
 
 STUCK_S = 60
 
 
-async def play(case, url):
+async def play(trial, url):
     try:
         async with asyncio.timeout(STUCK_S):
-            return await Trial(case).play(url)
+            return await trial.play(url)
     except TimeoutError:
         return [f"the case has not ended in {STUCK_S} s"]
     except Exception as error:  # noqa: BLE001 - the other cases still run
@@ -33,14 +34,15 @@ def main():
     parser.add_argument(
         "--store", default="memory", choices=["memory", "sqlite", "postgres", "valkey", "cluster"]
     )
+    parser.add_argument("--lock", action="store_true", help="compare submissions under one lock with a model")
     given = parser.parse_args()
     logging.disable()
     numbers, faulty = given.only or range(given.cases), []
     with tempfile.TemporaryDirectory() as folder:
         url = store_url(given.store, lambda: Path(folder))
         for number in numbers:
-            case = generate(given.seed, number)
-            if faults := asyncio.run(play(case, url)):
+            case = (LockTrial if given.lock else generate)(given.seed, number)
+            if faults := asyncio.run(play(case if given.lock else Trial(case), url)):
                 faulty.append(number)
                 print(case, *(f"=> {fault}\n" for fault in dict.fromkeys(faults)), sep="", flush=True)
     outcome = f"these have faults: {faulty}" if faulty else "no faults"

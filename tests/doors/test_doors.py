@@ -4,6 +4,7 @@ import pytest
 
 from flowfabric.contracts.options import OPTION_NAMES
 from tests.doors.cases import DOORS, DRAWS, INTERFACES, generate
+from tests.doors.lock_trial import LockTrial
 from tests.doors.trial import Trial
 from tests.simulations import on
 
@@ -32,3 +33,10 @@ async def test_a_parent_fails_if_its_corrected_child_loses_the_lock_whose_state_
 async def test_a_run_has_what_its_door_gives_it_on_every_store(sim_backend, sim_url, number):
     case = generate(sim_backend, number)
     assert await Trial(case).play(sim_url) == [], str(case)
+
+
+@on("memory", "sqlite", "postgres", "valkey", "cluster")
+@pytest.mark.parametrize("number", range(12))
+async def test_submissions_under_one_lock_follow_the_model(sim_backend, sim_url, number):
+    trial = LockTrial(sim_backend, number)
+    assert await trial.play(sim_url) == [], str(trial)
