@@ -550,7 +550,17 @@ INTERVALS: Final = {
     "FF_PENDING_WP_EXPIRY_INTERVAL_S": (SECOND, ("pending_wp_expiry",)),
     "FF_RETENTION_TRIMMER_INTERVAL_S": (
         SECOND,
-        ("retention_trimmer", "retention_trimmer_own_date", "retention_trimmer_flows", "event_log_trimmer"),
+        (
+            "retention_trimmer",
+            "retention_trimmer_failed",
+            "retention_trimmer_own_date",
+            "retention_trimmer_flows",
+            "retention_trimmer_failed_flows",
+            "retention_trimmer_flows_own_date",
+            "retention_rechecks",
+            "retention_backfill",
+            "event_log_trimmer",
+        ),
     ),
     "FF_BUDGET_RESET_INTERVAL_S": (SECOND, ("budget_reset",)),
     "FF_QUOTA_RECONCILER_INTERVAL_S": (SECOND, ("quota_reconciler",)),

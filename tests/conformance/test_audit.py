@@ -692,6 +692,7 @@ async def test_a_record_that_changes_during_the_audit_is_checked_again(bed):
 def test_every_index_names_the_record_that_owns_a_row():
     members = {
         indexes.DUE_DELETION: "flow/member",
+        indexes.RETENTION_RECHECK: "flow_progress/member",
         indexes.DUE_HEADROOM: "budget/member",
         indexes.DEFERRED_LOCKS: "execution/order ticket id",
         indexes.DUE_LOCK: "lock ticket id",

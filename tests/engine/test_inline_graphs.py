@@ -15,7 +15,16 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.core.commands import RemoveFlowArgs, TrimExecutionArgs
 from flowfabric.core.inline_graphs import derive_all
-from flowfabric.core.records import EdgeGroup, Flow, FlowProgress, flow_identity, key_for, kind_of
+from flowfabric.core.records import (
+    ORDINARY_PERIOD,
+    EdgeGroup,
+    Flow,
+    FlowProgress,
+    RetentionHold,
+    flow_identity,
+    key_for,
+    kind_of,
+)
 from flowfabric.core.rules.flows import submit
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
@@ -139,8 +148,8 @@ async def test_a_replay_during_the_removal_of_a_flow_leaves_nothing_behind(bed):
     await bed.execute(flow.submission("ab"))
     await flow.run(*"ab")
     await bed.advance(1_000)
-    identity, due_at = flow_identity(flow.flow_id), bed.clock.now_ms
-    await bed.execute(RemoveFlowArgs(flow_identity=identity, retention_ms=1_000, members_checked_for=due_at))
+    identity, hold = flow_identity(flow.flow_id), RetentionHold(ORDINARY_PERIOD, bed.clock.now_ms - 1_000)
+    await bed.execute(RemoveFlowArgs(flow_identity=identity, retention_ms=1_000, members_checked_for=hold))
     assert (await bed.execute(TrimExecutionArgs(execution_id=flow.ids["b"], retention_ms=1_000))).executions
     await bed.execute(ReplayExecutionArgs(execution_id=flow.ids["a"]))
     await flow.run("a")

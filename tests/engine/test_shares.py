@@ -68,6 +68,7 @@ from flowfabric.core.records import (
     key_for,
     kind_of,
 )
+from flowfabric.core.retention import NO_HOLD
 from flowfabric.engine.transactions import InlineEngine
 from flowfabric.stores.base import Change, Commit, Conflict
 from flowfabric.stores.memory import MemoryStore
@@ -399,7 +400,7 @@ async def test_shares_are_deleted_with_their_execution(twins, lists_shares):
         keys = tuple(await twins.whole.store.list_owned(parent.execution_id))
         await twins.ask(
             RemoveExecutionArgs(
-                execution_id=parent.execution_id, retention_ms=0, keys=keys, last=True, tree_due_at=0
+                execution_id=parent.execution_id, retention_ms=0, keys=keys, last=True, tree_hold=NO_HOLD
             )
         )
     assert not await bed.store.list_keys("share/")

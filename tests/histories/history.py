@@ -9,7 +9,9 @@ from datetime import timedelta
 from flowfabric import errors
 from flowfabric.audit import audit
 from flowfabric.contracts import DeleteFlowArgs, ExplainExecutionArgs, ReadRunArgs, TrimRetentionArgs
-from flowfabric.core.records import Execution, Lock
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.core.commands import TrimExecutionArgs, TrimFlowArgs
+from flowfabric.core.records import Execution, Lock, flow_identity
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind, LockPhase
 from flowfabric.testing import simulate
@@ -161,7 +163,9 @@ class History:
         await self._require_erased(marker_of(customer))
 
     async def trim(self):
-        retention_ms, failed_ms = self.random.choice(((0, None), (0, 3_600_000), (20_000, 3_600_000)))
+        retention_ms, failed_ms = self.random.choice(
+            ((0, None), (0, 3_600_000), (20_000, 3_600_000), (3_600_000, 0))
+        )
         self.lines.append(f"a retention pass for {retention_ms} ms, and {failed_ms} after a failure")
         await self._trim(retention_ms, failed_ms)
 
@@ -293,8 +297,29 @@ class History:
 
     async def _trim(self, retention_ms, failed_ms):
         trim = TrimRetentionArgs(retention_ms=retention_ms, failed_retention_ms=failed_ms)
+        before, now = await self._runs(), await self.sim.engine.now()
+        keyed_flows = {run.flow_id for run in before if run.flow_id and run.flow_id[14] == "5"}
         [trimmed] = await self.sim.engine.execute_unrestricted([trim])
         self.counts["trimmed"] += trimmed.executions
+        left = {run.execution_id for run in await self._runs()}
+        for run in before:
+            is_failure = run.outcome in ("failed", "expired") and failed_ms is not None
+            kept_ms = failed_ms if is_failure else retention_ms
+            kept_ms = DAY_MS if run.flow_id in keyed_flows else kept_ms
+            is_due = is_terminal(run) and max(run.completed_at + kept_ms, run.keyed_until or 0) <= now
+            if run.execution_id not in left and not is_due:
+                raise Fault(f"retention has removed {self._name(run)} early")
+        # Examining each record, whatever the indexes say, must find nothing more to remove.
+        periods = {"retention_ms": retention_ms, "failed_retention_ms": failed_ms}
+        for run in await self._runs():
+            command = (
+                TrimFlowArgs(flow_identity=flow_identity(run.flow_id), **periods)
+                if run.flow_id
+                else TrimExecutionArgs(execution_id=run.execution_id, **periods)
+            )
+            [settled] = await self.sim.engine.execute_unrestricted([command])
+            if settled.executions:
+                raise Fault(f"retention has passed over {self._name(run)}")
 
     async def _resume(self):
         if self._is_paused:

@@ -32,4 +32,7 @@ class TrimRetentionArgs(Command[RetentionTrimmed]):
     failed_retention_ms: DurationMs | None = None
     """The retention period for failed and expired executions. Defaults to ``retention_ms``."""
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
-    """The maximum number of executions and flows that one call examines."""
+    """The maximum number of executions and flows that one call examines.
+
+    Those that other executions have kept before, and still keep, are not counted.
+    """

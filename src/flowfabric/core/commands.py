@@ -27,7 +27,7 @@ from flowfabric.contracts.leases import ClaimedWork, MarkLeaseExpiredResult
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import ScheduleUpdated
-from flowfabric.core.records import BulkProgress, KindTally, TallyRow
+from flowfabric.core.records import BulkProgress, KindTally, RetentionHold, TallyRow
 
 
 class Settled(Outcome, tag="Settled"):
@@ -334,8 +334,8 @@ class RemoveExecutionArgs(Command[RetentionSettled]):
     keys: tuple[str, ...] = ()
     last: bool = False
     """True if ``keys`` and the execution record itself are the execution's last remaining records."""
-    tree_due_at: int | None = None
-    """The time until which the execution's dependants and readers keep it, or None if that is not checked."""
+    tree_hold: RetentionHold | None = None
+    """The longest hold of the execution's dependants and readers, or None if they are not checked."""
     is_requested: bool = False
     """Whether this is a step of a requested deletion. Retention leaves such an execution alone."""
 
@@ -354,11 +354,12 @@ class RemoveFlowArgs(Command[RetentionSettled]):
     flow_identity: str
     retention_ms: int = RETENTION_MS
     failed_retention_ms: int | None = None
-    members_kept_until: int = 0
-    members_checked_for: int | None = None
-    """The flow's scheduled deletion time, as it was when the sender of this command checked the members.
+    members_hold: RetentionHold | None = None
+    """The longest hold of the members, their dependants and their readers."""
+    members_checked_for: RetentionHold | None = None
+    """The flow's own hold, as it was when the sender of this command checked the members.
 
-    Deletion starts only if that time has not changed since.
+    Deletion starts only if that hold has not changed since.
     """
     keys: tuple[str, ...] = ()
     last: bool = False

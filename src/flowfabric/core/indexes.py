@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import PRIORITY_MAX, TALLY_RETENTION_MS
 from flowfabric.contracts.states import LifecyclePhase
+from flowfabric.core.earlier_retention import earlier_rows
 from flowfabric.core.filters import digest, failed_child_term, is_retrying, key_term, search_terms
 from flowfabric.core.questions import is_for_anybody, open_question, people_missing
 from flowfabric.core.records import (
@@ -52,7 +53,6 @@ from flowfabric.core.records import (
     Waitpoint,
     WorkerDeath,
     WorkerRegistration,
-    kept_until,
 )
 from flowfabric.core.state import PUBLIC_OF_OUTCOME, first_blocker
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState, LockPhase
@@ -186,19 +186,10 @@ DUE_LOCK_CHECK: Final = "due_lock_check"
 DUE_DELETION: Final = "due_deletion"
 """The index of requested deletions that are unfinished. The member is the key of an execution or flow."""
 RETENTION: Final = "retention"
-"""The index of finished executions by end time, used to delete them after their retention period.
-
-Executions that must be stored until a specific time are listed separately, under ``OWN_RETENTION_SCOPE``.
-"""
+"""The index of finished executions by the start of their retention hold, with a scope for each period."""
 FLOW_RETENTION: Final = "flow_retention"
-
-OWN_RETENTION_SCOPE: Final = "own"
-FLOW_RETENTION_SCOPE: Final = "flow"
-RETENTION_SCOPES: Final = {
-    "": RETENTION,
-    OWN_RETENTION_SCOPE: RETENTION,
-    FLOW_RETENTION_SCOPE: FLOW_RETENTION,
-}
+RETENTION_RECHECK: Final = "retention_recheck"
+"""The index of the holds that rest on other executions. The member is the key of the held record."""
 
 DECLARATIONS: Final = "declarations"
 
@@ -280,6 +271,7 @@ NAMES: Final = PRIMARY | {
     DUE_DELETION,
     RETENTION,
     FLOW_RETENTION,
+    RETENTION_RECHECK,
     DECLARATIONS,
     SCHEDULES,
     DUE_SCHEDULE,
@@ -550,14 +542,15 @@ def _search_rows(execution: Execution) -> set[IndexRow]:
     return rows
 
 
-def _retention_rows(execution: Execution) -> set[IndexRow]:
-    """Return the row that schedules the execution's deletion. Flow members are deleted with their flow."""
-    since, until = execution.retention_from, kept_until(execution)
-    if since is None or execution.flow_id is not None:
+def _retention_rows(record: Execution | FlowProgress) -> set[IndexRow]:
+    """Return the rows that schedule a record's deletion. Flow members are deleted with their flow."""
+    index = RETENTION if type(record) is Execution else FLOW_RETENTION
+    if index == RETENTION and record.flow_id is not None:
         return set()
-    if until > (execution.completed_at or 0):
-        return {(RETENTION, OWN_RETENTION_SCOPE, max(since, until), execution.execution_id)}
-    return {(RETENTION, "", since, execution.execution_id)}
+    if (hold := record.retention_hold) is None:
+        return earlier_rows(index, record)
+    row = index, hold.period, hold.since, record.identity
+    return {row} if hold.recheck_at is None else {row, (RETENTION_RECHECK, "", hold.recheck_at, record.key)}
 
 
 def _deletion_rows(record: Execution | Flow) -> set[IndexRow]:
@@ -747,12 +740,6 @@ def _pending_release_rows(pending_release: PendingRelease) -> set[IndexRow]:
     return {(DUE_PENDING_RELEASE, "", pending_release.due_at, pending_release.identity)}
 
 
-def _progress_rows(progress: FlowProgress) -> set[IndexRow]:
-    if progress.retention_from is None:
-        return set()
-    return {(FLOW_RETENTION, FLOW_RETENTION_SCOPE, progress.retention_from, progress.identity)}
-
-
 def _declaration_rows(record: KindDeclarations) -> set[IndexRow]:
     return {(DECLARATIONS, record.namespace, 0, f"{record.kind} {record.identity}")}
 
@@ -806,7 +793,7 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     PendingRelease: _pending_release_rows,
     Lock: _listed_lock_rows,
     LockRelease: _lock_rows,
-    FlowProgress: _progress_rows,
+    FlowProgress: _retention_rows,
     KindDeclarations: _declaration_rows,
     Lane: _lane_rows,
     Schedule: _schedule_rows,

@@ -863,7 +863,7 @@ def owner_key(row: IndexRow) -> Key:
         return f"{kind}/{identities.get(kind, ticket)}"
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
-    if index in (indexes.DUE_HEADROOM, indexes.DUE_DELETION):
+    if index in (indexes.DUE_HEADROOM, indexes.DUE_DELETION, indexes.RETENTION_RECHECK):
         # These indexes store full record keys, because each lists two kinds of records.
         return member
     return key_for(_OWNERS.get(index, Execution), member)

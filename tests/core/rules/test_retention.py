@@ -23,7 +23,7 @@ async def test_an_execution_of_an_older_version_has_no_date_and_can_be_read():
         claim = await bed.start()
         await bed.complete(claim)
         record = await bed.execution(claim.execution_id)
-        record.retention_from = None
+        record.retention_hold = None
         again = decode_record(record.key, encode_record(record))
         assert again == record
 
@@ -45,15 +45,15 @@ async def test_of_another_namespace_nothing_is_removed():
         assert (await bed.unchanging(removal, namespace="other")).action == "gone"
 
 
-async def test_a_flow_that_is_open_is_looked_at_once_in_a_retention():
+async def test_a_flow_that_is_open_is_examined_only_once():
     async with Bed(MemoryStore()) as bed:
         graph = await Graph(bed).open("a")
         seen = set()
         for _ in range(48):
             await bed.advance(DAY_MS // 24)
             progress = await bed.get(FlowProgress, flow_identity(graph.flow_id))
-            seen.add(progress.retention_from)
-        assert len(seen) == 3
+            seen.add(progress.retention_hold)
+        assert len(seen) == 2
 
 
 async def test_the_key_of_a_failed_flow_is_free_after_the_retention_of_the_rest():
@@ -63,8 +63,7 @@ async def test_the_key_of_a_failed_flow_is_free_after_the_retention_of_the_rest(
         found = (f"00000000-0000-5000-8000-{number:012x}" for number in range(10_000))
         keyed.flow_id = next(flow_id for flow_id in found if flow_partition(flow_id) == 7)
         for graph in (keyed, other):
-            await graph.open("ab")
-            await bed.execute(graph.adding_edges("ab"))
+            await bed.execute(graph.submission("ab"))
             await bed.fail(await bed.claim(graph.ids["a"]))
         await bed.settle()
         bed.clock.advance(DAY_MS)

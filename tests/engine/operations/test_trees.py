@@ -8,6 +8,7 @@ from flowfabric import Failure, Fatal, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts import TrimRetentionArgs
 from flowfabric.core.commands import RemoveExecutionArgs
+from flowfabric.core.retention import NO_HOLD
 from flowfabric.core.rules.shared import failure_hooks
 from flowfabric.engine.operations import retention
 from tests.simulations import everywhere
@@ -128,7 +129,7 @@ async def test_an_orphan_is_a_root_although_its_parents_id_is_used_again(ff, sim
     await sim.advance(1)
     [orphan] = [run async for run in ff.runs(kind="letter")]
     # Earlier releases removed a parent on its own.
-    alone = RemoveExecutionArgs(execution_id=parent.execution_id, retention_ms=0, tree_due_at=0)
+    alone = RemoveExecutionArgs(execution_id=parent.execution_id, retention_ms=0, tree_hold=NO_HOLD)
     await retention.remove_all(
         sim.engine, alone, parent.execution_id, sim.engine.envelope("removal", None, "")
     )

@@ -21,6 +21,7 @@ from flowfabric.contracts.states import (
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
 from flowfabric.core.records.locks import LockUse, OverlapUse, StoppingHandler, lock_identity
+from flowfabric.core.records.retention import RetentionHold
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 
@@ -542,11 +543,9 @@ class Execution(Record, rename=SHORT_NAMES):
     The deduplication window starts again when the execution ends. The key never expires while the execution
     is unfinished.
     """
+    retention_hold: RetentionHold | None = None
     retention_from: int | None = None
-    """The time from which the execution's retention period is counted.
-
-    This is the execution's end time, unless a retention check has postponed the deletion.
-    """
+    """The date that formats 1 to 4 stored in place of a hold; see ``core.earlier_retention``."""
     removing_since: int | None = None
     """The time at which deletion of the execution began, or None.
 

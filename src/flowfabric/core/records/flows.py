@@ -9,6 +9,7 @@ import msgspec
 from flowfabric.contracts.flows import SUCCESS_ONLY, AllOfEdges, EdgeDependencyPolicy, EdgeGroupState
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.core.records.base import Record, in_order
+from flowfabric.core.records.retention import RetentionHold
 
 
 class InlineEdge(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -112,11 +113,9 @@ class FlowProgress(Record):
     """The number of finished members, by outcome."""
     counted_at: int | None = None
     """The time at which a member's outcome was last counted."""
+    retention_hold: RetentionHold | None = None
     retention_from: int | None = None
-    """The earliest time from which the flow's retention period can be counted.
-
-    A retention check postpones this time if it finds that the flow cannot be deleted yet.
-    """
+    """The date that formats 1 to 4 stored in place of a hold; see ``core.earlier_retention``."""
     lost_sinks: int = 0
     """The number of sinks (members without dependents) that ended without success."""
     is_inline: bool = False

@@ -30,7 +30,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.branches import EXECUTIONS, HEADROOM, has_headroom, wake
 from flowfabric.core.rules.children import cancel_child_batch, follow_child
 from flowfabric.core.rules.failure_hooks import submit_failure_hook
-from flowfabric.core.rules.flows.graph import get_record, get_records
+from flowfabric.core.rules.flows.graph import get_record, get_records, restart_retention
 from flowfabric.core.rules.flows.joins import (
     cancel_if_unneeded,
     count_member,
@@ -93,7 +93,7 @@ def _propagate_to_flow(work: Work, message: Message, member: Execution) -> None:
     except Missing:
         # It is not known yet whether the graph is stored inside the flow record, so load the records for both
         # cases together.
-        work.load(key_for(Flow, identity), *counting_keys(member))
+        work.load(*counting_keys(member))
         raise
     if progress.is_inline:
         flow = get_record(work, Flow, identity)
@@ -133,6 +133,7 @@ def _succeed_inline(work: Work, flow: Flow, progress: FlowProgress, position: in
     progress.succeeded += (position,)
     progress.outcomes = {TerminalOutcome.SUCCESS.value: len(progress.succeeded)}
     progress.counted_at = work.now
+    restart_retention(work, flow)
 
 
 def _mark_members(work: Work, message: Message) -> None:

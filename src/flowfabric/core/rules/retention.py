@@ -2,6 +2,8 @@
 
 Invariants:
 
+- Each examination applies the caller's periods to the current records. A stored hold only schedules the next
+  examination, and never permits a deletion.
 - An execution or flow is invisible to all callers from the first commit of its deletion. Its records are
   deleted in bounded steps, the main record last, so that leftovers can be found through it after a crash.
 - A member is deleted with its flow, because other members may read its result. A flow is deleted once it has
@@ -25,7 +27,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.contracts.limits import IDLE_FLOW_RETENTION_MS, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.commands import (
     RemoveExecutionArgs,
@@ -33,18 +35,20 @@ from flowfabric.core.commands import (
     RetentionSettled,
 )
 from flowfabric.core.records import (
+    NO_PERIOD,
     Execution,
     Flow,
     FlowProgress,
     Key,
+    RetentionHold,
     RunLog,
     StreamMeta,
     child_id,
     flow_identity,
-    kept_until,
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.retention import NO_HOLD, WHILE_OPEN, RetentionPolicy
 from flowfabric.core.rules.failure_hooks import has_open_hook
 from flowfabric.core.rules.shared.locks import stopping_handlers
 from flowfabric.core.rules.shared.shares import Owner, gather
@@ -56,14 +60,12 @@ from flowfabric.core.work import Trim
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from flowfabric.contracts.retention import TrimRetentionArgs
     from flowfabric.core.work import Work
 
 FRAMES_PER_STEP: Final = 1_000
-POSTPONED_FROM_MS: Final = 300_000
-"""The threshold for rescheduling an execution's retention check.
-
-The check is rescheduled only if the execution's deletion is further away than this.
-"""
+ORPHAN_CHECK_MS: Final = 30 * DAY_MS
+"""The time between two examinations of an attached child, in case its parent's deletion has missed it."""
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
 MAY_BE_NEEDED: Final = "may_be_needed"
@@ -94,14 +96,15 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
     if execution.removing_since is None and not _is_deletable(work, execution, args):
         return RetentionSettled(action=KEPT)
     has_relatives = execution.is_awaited or execution.fork_ids or execution.hook_ids
-    if (has_relatives or may_have_children(execution)) and args.tree_due_at is None and not args.is_requested:
+    if (has_relatives or may_have_children(execution)) and args.tree_hold is None and not args.is_requested:
         return RetentionSettled(action=MAY_BE_NEEDED)
     if _remove_records(work, args.execution_id, args.keys) and args.last:
         publish_tags(work, execution, "cleared", execution.tags)
         work.remove(execution)
         return RetentionSettled(action=REMOVED, executions=1)
     if execution.removing_since is None:
-        work.edit(execution).removing_since = work.now
+        execution = work.edit(execution)
+        execution.removing_since, execution.retention_hold = work.now, RetentionHold(NO_PERIOD, work.now)
     return RetentionSettled(action=REMOVING)
 
 
@@ -116,50 +119,53 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
     flow = None if execution.flow_id is None else work.read(Flow, flow_identity(execution.flow_id))
     if flow is not None:
         return flow.removing_since is not None and not flow.is_deleted
-    completed_at, until = execution.completed_at or 0, kept_until(execution)
-    due_at = _due_at(work, execution, args)
-    if due_at <= work.now:
-        return True
-    # If the stream policy or an idempotency key gives the execution a minimum lifetime (``kept_until``), it
-    # is checked when that lifetime ends. Otherwise it is checked one retention period after
-    # ``retention_from``.
-    grace_ms = 0 if until > completed_at else args.retention_ms
-    check_at = max(execution.retention_from or work.now, until) + grace_ms
-    if check_at <= work.now < due_at - POSTPONED_FROM_MS:
-        work.edit(execution).retention_from = due_at - grace_ms
-    return False
-
-
-def _due_at(work: Work, execution: Execution, args: RemoveExecutionArgs) -> int:
-    """Return the earliest time at which an execution may be deleted.
-
-    If the time is not known yet, return when to check again.
-    """
+    policy = policy_of(args)
+    if _is_held(work, execution, policy, policy.execution_hold(execution)):
+        return False
     parent = None if execution.parent_id is None else work.read(Execution, execution.parent_id)
     if parent is not None and parent.removing_since is None and is_child_of(execution, parent):
-        # The parent's deletion includes the child, so the child's own check is only a fallback.
-        return look_again_at(max(work.now, parent.retention_from or 0, kept_until(parent)), args.retention_ms)
+        return not _is_held(work, execution, policy, RetentionHold(NO_PERIOD, work.now + ORPHAN_CHECK_MS))
     # The forks are read here too, because one may have been created since the tree was walked.
     has_open_fork = any(
         fork and not is_terminal(fork) for fork in work.read_all(Execution, execution.fork_ids)
     )
-    if has_open_fork or has_open_hook(work, execution):
-        return look_again_at(work.now, args.retention_ms)
-    due_at = max(own_due_at(execution, args), args.tree_due_at or 0)
+    hold = WHILE_OPEN if has_open_fork or has_open_hook(work, execution) else args.tree_hold or NO_HOLD
     for submitter in _submitters(work, execution):
-        if not is_terminal(submitter):
-            return look_again_at(work.now, args.retention_ms)
         # A time, and not the submitter's removal, so that two executions cannot keep each other for ever.
         if submitter.outcome is not TerminalOutcome.SUCCESS and submitter.removing_since is None:
-            due_at = max(due_at, own_due_at(submitter, args))
-    return due_at
+            hold = policy.longest(hold, policy.execution_hold(submitter))
+    return not _is_held(work, execution, policy, hold, is_foreign=True)
 
 
-def own_due_at(execution: Execution, args: RemoveExecutionArgs | RemoveFlowArgs) -> int:
-    """Return when the retention period of a finished execution ends, regardless of other executions."""
-    has_failed = execution.outcome in (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)
-    due_at = (execution.completed_at or 0) + _kept_ms(args, has_failed=has_failed)
-    return min(max(due_at, kept_until(execution)), SAFE_INTEGER_MAX)
+def _is_held(
+    work: Work,
+    record: Execution | FlowProgress,
+    policy: RetentionPolicy,
+    hold: RetentionHold,
+    *,
+    is_foreign: bool = False,
+) -> bool:
+    """Return whether a hold has yet to end, and if so store it, which schedules the next examination.
+
+    A hold that ``is_foreign`` belongs to another execution. That one's end, replay or deletion does not write
+    this record, so the hold is checked again at intervals.
+    """
+    if policy.ends_at(hold) <= work.now:
+        return False
+    stored = record.retention_hold
+    if is_foreign:
+        recheck_at = work.now + policy.recheck_ms(hold)
+        if stored is not None and stored.recheck_at is not None and stored.recheck_at > work.now:
+            recheck_at = min(recheck_at, stored.recheck_at)
+        hold = RetentionHold(hold.period, hold.since, recheck_at)
+    if hold != stored:
+        work.edit(record).retention_hold = hold
+    return True
+
+
+def policy_of(args: RemoveExecutionArgs | RemoveFlowArgs | TrimRetentionArgs) -> RetentionPolicy:
+    """Return the retention policy that a command carries."""
+    return RetentionPolicy(args.retention_ms, args.failed_retention_ms)
 
 
 def may_have_children(execution: Execution) -> bool:
@@ -183,17 +189,6 @@ def _submitters(work: Work, execution: Execution) -> Iterator[Execution]:
         executions = [reader for reader in work.read_all(Execution, readers) if reader is not None]
         yield from executions
         readers = [fork_id for reader in executions for fork_id in reader.fork_ids]
-
-
-def look_again_at(now: int, retention_ms: int) -> int:
-    """Return the time of the next retention check for a record that other executions still need."""
-    return min(now + max(retention_ms, 2 * POSTPONED_FROM_MS), SAFE_INTEGER_MAX)
-
-
-def _kept_ms(args: RemoveExecutionArgs | RemoveFlowArgs, *, has_failed: bool) -> int:
-    if has_failed and args.failed_retention_ms is not None:
-        return args.failed_retention_ms
-    return args.retention_ms
 
 
 def _remove_records(work: Work, identity: str, keys: tuple[Key, ...]) -> bool:
@@ -272,42 +267,15 @@ def remove_flow(work: Work, args: RemoveFlowArgs) -> RetentionSettled:
         return RetentionSettled(action=REMOVED, flows=1)
     if flow.removing_since is None:
         work.edit(flow).removing_since = work.now
+        work.edit(progress).retention_hold = RetentionHold(NO_PERIOD, work.now)
     return RetentionSettled(action=REMOVING)
 
 
 def _is_flow_deletable(work: Work, flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> bool:
-    """Return whether the flow has ended and its retention period has passed.
-
-    If not, reschedule the flow's retention check.
-    """
-    flow_at = flow_due_at(flow, progress, args)
-    due_at = None if flow_at is None else max(flow_at, args.members_kept_until)
-    if due_at is not None and due_at <= work.now:
-        # Delete the flow only if its deletion time has not changed since its members were checked. Otherwise
-        # leave it to the next retention sweep, which checks the members again.
-        return flow_at == args.members_checked_for
-    again_at = work.now if due_at is None else max(work.now, due_at - args.retention_ms)
-    if progress.retention_from is not None and again_at > progress.retention_from:
-        work.edit(progress).retention_from = again_at
-    return False
-
-
-def flow_due_at(flow: Flow, progress: FlowProgress, args: RemoveFlowArgs) -> int | None:
-    """Return when a flow may be deleted, or None while the flow or any of its members is unfinished."""
-    ended = sum(progress.outcomes.values()) >= flow.node_count
-    if not ended or not (flow.is_closed or flow.ends_when_idle):
-        return None
-    has_failed = any(map(progress.outcomes.get, (TerminalOutcome.FAILED, TerminalOutcome.EXPIRED)))
-    has_failed = has_failed and not is_keyed(flow)
-    kept_ms = _kept_ms(args, has_failed=has_failed)
-    if flow.ends_when_idle:
-        kept_ms = max(kept_ms, IDLE_FLOW_RETENTION_MS)
-    return min(max(flow.last_mutation_at, progress.counted_at or 0) + kept_ms, SAFE_INTEGER_MAX)
-
-
-def is_keyed(flow: Flow) -> bool:
-    """Return whether the flow's id is a version 5 UUID, which means it derives from an idempotency key.
-
-    The key cannot be reused until the flow is deleted, so a failure must not extend the flow's retention.
-    """
-    return flow.flow_id[14] == "5"
+    """Return whether the holds of a flow and of its members have ended."""
+    policy = policy_of(args)
+    hold = policy.flow_hold(flow, progress)
+    # If the flow has changed since its members were checked, the next sweep checks them again.
+    if _is_held(work, progress, policy, hold) or hold != args.members_checked_for:
+        return False
+    return not _is_held(work, progress, policy, args.members_hold or NO_HOLD, is_foreign=True)

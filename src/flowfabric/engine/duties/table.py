@@ -15,6 +15,7 @@ from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason, P
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.suspensions import ExpireSuspensionArgs
 from flowfabric.core import commands, indexes
+from flowfabric.core.retention import RetentionPolicy
 from flowfabric.core.rules.submissions import KEY_RESERVATION_GRACE_MS
 from flowfabric.engine.operations.outbox import (
     apply_pending_release,
@@ -25,8 +26,14 @@ from flowfabric.engine.operations.outbox import (
     start_lock_change,
 )
 from flowfabric.engine.operations.reindex import backfill_indexes
-from flowfabric.engine.operations.retention import PAGE as RETENTION_PAGE
-from flowfabric.engine.operations.retention import PIECE_MIN, trim_executions, trim_log
+from flowfabric.engine.operations.retention import trim_log
+from flowfabric.engine.operations.retention_sweeps import (
+    PAGES,
+    SWEEPS,
+    execute_trims,
+    replace_earlier_dates,
+    trim_command,
+)
 from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
@@ -206,14 +213,19 @@ def with_intervals(all_duties: Iterable[Duty], intervals: Mapping[str, int | Non
 
 def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
     """Return the duties that delete executions, flows and events past their retention, oldest first."""
-    trim = partial(_each, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms)
-    of_executions = Duty("retention_trimmer", indexes.RETENTION, 60_000, trim(commands.TrimExecutionArgs))
-    of_executions = replace(of_executions, page=RETENTION_PAGE, execute=trim_executions)
-    of_flows = Duty("retention_trimmer_flows", indexes.FLOW_RETENTION, 60_000, trim(commands.TrimFlowArgs))
+    policy = RetentionPolicy(retention_ms, failed_retention_ms)
+
+    def sweeping(name: str, index: str, **fields: Any) -> Duty:
+        command = partial(trim_command, index, policy)
+        return Duty(name, index, 60_000, command, page=PAGES[index], execute=execute_trims, **fields)
+
     return (
-        replace(of_executions, grace_ms=retention_ms),
-        replace(of_executions, name="retention_trimmer_own_date", scope=indexes.OWN_RETENTION_SCOPE),
-        replace(of_flows, scope=indexes.FLOW_RETENTION_SCOPE, grace_ms=retention_ms, page=PIECE_MIN),
+        *(
+            sweeping(name, index, scope=period, grace_ms=policy.length_ms(period))
+            for name, (index, period) in SWEEPS.items()
+        ),
+        sweeping("retention_rechecks", indexes.RETENTION_RECHECK),
+        Duty("retention_backfill", "", 3_600_000, whole=partial(replace_earlier_dates, policy=policy)),
         Duty("event_log_trimmer", "", 60_000, whole=partial(trim_log, retention_ms=retention_ms)),
     )
 

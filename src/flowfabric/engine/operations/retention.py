@@ -7,7 +7,6 @@ of due entries, so the next sweep resumes it.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
@@ -16,7 +15,6 @@ from msgspec.structs import asdict, replace
 
 from flowfabric import errors
 from flowfabric.contracts.limits import DAY_MS, OPERATOR_LOG_RETENTION_MS
-from flowfabric.contracts.retention import RetentionTrimmed, TrimRetentionArgs
 from flowfabric.core.commands import (
     LogActArgs,
     RemoveExecutionArgs,
@@ -26,7 +24,6 @@ from flowfabric.core.commands import (
     TrimFlowArgs,
 )
 from flowfabric.core.events import UNTRIMMED_FAMILIES, Family, StoredEvent
-from flowfabric.core.indexes import FLOW_RETENTION_SCOPE, OWN_RETENTION_SCOPE, RETENTION_SCOPES
 from flowfabric.core.records import (
     RECORD_TYPES,
     Execution,
@@ -34,21 +31,20 @@ from flowfabric.core.records import (
     FlowProgress,
     Key,
     PendingRelease,
+    RetentionHold,
     kind_of,
 )
+from flowfabric.core.retention import NO_HOLD, WHILE_OPEN, RetentionPolicy, is_keyed
 from flowfabric.core.rules.retention import (
     GONE,
     KEPT,
     MAY_BE_NEEDED,
     REMOVING,
-    flow_due_at,
-    is_keyed,
-    look_again_at,
-    own_due_at,
+    policy_of,
 )
 from flowfabric.core.state import is_terminal
 from flowfabric.core.work import Envelope
-from flowfabric.engine.operations.lists import index_pages, load_all, load_member_ids, load_one, members
+from flowfabric.engine.operations.lists import load_all, load_member_ids, load_one
 from flowfabric.engine.operations.outbox import apply_pending_release, forget_pending_release
 from flowfabric.engine.operations.registry import decide_one, execute_all, operation, unwrap
 from flowfabric.engine.operations.trees import dependant_pages, readers_of, walk_tree
@@ -59,7 +55,6 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
     from flowfabric.stores.base import Store
 
-log = logging.getLogger("flowfabric.retention")
 
 RECORDS_PER_STEP: Final = 100
 LARGE_RECORDS_PER_STEP: Final = 10
@@ -68,8 +63,6 @@ LARGE_RECORDS_PER_STEP: Final = 10
 The limit is low because each record is loaded before it is deleted.
 """
 EVENTS_PER_STEP: Final = 500
-PAGE: Final = 1_000
-"""The number of due entries that are read at once."""
 PIECE_MIN: Final = 16
 PIECE_MAX: Final = 64
 PIECE_S: Final = 0.04
@@ -138,8 +131,8 @@ async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Env
     if root is None:
         return RetentionSettled(action=GONE)
     is_decided = root.removing_since is not None or root.flow_id is not None
-    due_at = 0 if is_decided else await _tree_due_at(engine, root, removal, removal)
-    removal = replace(removal, tree_due_at=due_at)
+    hold = NO_HOLD if is_decided else await _tree_hold(engine, root, policy_of(removal))
+    removal = replace(removal, tree_hold=hold)
     begun = await decide_one(engine, removal, envelope)
     if begun.action != REMOVING:
         return begun
@@ -152,22 +145,25 @@ async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Env
     return replace(result, executions=result.executions + executions)
 
 
-async def _tree_due_at(engine: Context, root: Execution, of_members: _Removal, of_readers: _Removal) -> int:
-    """Return when a tree's members and its readers' trees are all due, or when to check an open one again.
+async def _tree_hold(
+    engine: Context, root: Execution, policy: RetentionPolicy, *, keeps_failures: bool = True
+) -> RetentionHold:
+    """Return the longest hold among a tree's members and its readers' trees.
 
-    ``of_members`` and ``of_readers`` have the retention periods.
+    Without ``keeps_failures``, a failure in the root's own tree has only the ordinary period.
     """
-    due_at, trees, seen = 0, [(root, of_members)], {root.execution_id}
+    hold, trees, seen = NO_HOLD, [root], {root.execution_id}
     while trees:
-        top, periods = trees.pop()
+        top = trees.pop()
         async for member in walk_tree(engine, top):
             readers = [one for one in await readers_of(engine, member) if one.execution_id not in seen]
             if not all(map(is_terminal, (member, *readers))):
-                return look_again_at(await engine.store.now(), periods.retention_ms)
-            due_at = max(due_at, own_due_at(member, periods))
+                return WHILE_OPEN
+            own = policy.execution_hold(member, keeps_failure=keeps_failures or top is not root)
+            hold = policy.longest(hold, own)
             seen.update(reader.execution_id for reader in readers)
-            trees += [(reader, of_readers) for reader in readers]
-    return due_at
+            trees += readers
+    return hold
 
 
 @operation(TrimFlowArgs)
@@ -175,19 +171,18 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
     """Delete a flow whose retention has expired, with its members, edges and joins."""
     store, identity, removal = engine.store, args.flow_identity, RemoveFlowArgs(**asdict(args))
     flow, progress = await load_one(store, Flow, identity), await load_one(store, FlowProgress, identity)
-    kept = executions = 0
-    due_at = (
-        flow_due_at(flow, progress, removal) if flow and progress and flow.removing_since is None else None
-    )
+    policy, hold, executions = policy_of(removal), NO_HOLD, 0
+    own = policy.flow_hold(flow, progress) if flow and progress and flow.removing_since is None else None
     # A failure must not keep a flow's key taken, so it does not keep the members' dependants either.
-    periods = replace(removal, failed_retention_ms=None) if flow and is_keyed(flow) else removal
-    if flow and due_at is not None and due_at <= await store.now():
-        removal = replace(removal, members_checked_for=due_at)
+    keeps_failures = not (flow and is_keyed(flow))
+    if flow and own is not None and policy.ends_at(own) <= await store.now():
         for start in range(0, flow.node_count, PIECE_MAX):
             ids = (await load_member_ids(store, flow, start, PIECE_MAX)).values()
             for member in await load_all(store, Execution, ids):
-                kept = max(kept, await _tree_due_at(engine, member, periods, removal))
-    begun = await decide_one(engine, replace(removal, members_kept_until=kept), envelope)
+                of_tree = await _tree_hold(engine, member, policy, keeps_failures=keeps_failures)
+                hold = policy.longest(hold, of_tree)
+        removal = replace(removal, members_checked_for=own, members_hold=hold)
+    begun = await decide_one(engine, removal, envelope)
     if begun.action != REMOVING or flow is None:
         return begun
     for start in range(0, flow.node_count, PIECE_MAX):
@@ -196,7 +191,7 @@ async def trim_flow(engine: Context, args: TrimFlowArgs, envelope: Envelope) -> 
             TrimExecutionArgs(
                 execution_id=member_id,
                 retention_ms=args.retention_ms,
-                failed_retention_ms=periods.failed_retention_ms,
+                failed_retention_ms=args.failed_retention_ms if keeps_failures else None,
             )
             for member_id in ids
         ]
@@ -327,46 +322,3 @@ async def _readable_events(
                 limit //= 2
             else:
                 after, limit = int(error.details["sequence"]), EVENTS_PER_STEP
-
-
-# A full retention pass
-
-
-@operation(TrimRetentionArgs)
-async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Envelope) -> RetentionTrimmed:
-    """Delete all executions, flows and events whose retention period has ended, oldest first."""
-    if envelope.namespace is not None:
-        raise errors.Unauthorized(
-            "Retention covers all namespaces, so it must be run by a caller that is not restricted "
-            "to one namespace."
-        )
-    # Write the operator log entry first, because deletion takes many commits and could be interrupted by a
-    # crash.
-    logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
-    await execute_all(engine, [logged], envelope.actor)
-    kept: dict[str, Any] = {
-        "retention_ms": args.retention_ms,
-        "failed_retention_ms": args.failed_retention_ms,
-    }
-    left, executions, flows = args.limit, 0, 0
-    for scope, index in RETENTION_SCOPES.items():
-        upto = await engine.store.now() - (0 if scope == OWN_RETENTION_SCOPE else args.retention_ms)
-        size = PIECE_MIN if scope == FLOW_RETENTION_SCOPE else PAGE
-        async for page in index_pages(engine.store, index, scope, size, upto=upto):
-            if not (due := members(page[:left])):
-                break
-            left -= len(due)
-            if scope == FLOW_RETENTION_SCOPE:
-                trims = [TrimFlowArgs(flow_identity=identity, **kept) for identity in due]
-                results = await engine.execute_unrestricted(trims)
-            else:
-                results = await trim_executions(
-                    engine, [TrimExecutionArgs(execution_id=identity, **kept) for identity in due]
-                )
-            for member, result in zip(due, results, strict=True):
-                if isinstance(result, Exception):
-                    engine.fault_log.warn(log, f"retention: {member}", result)
-                else:
-                    executions, flows = executions + result.executions, flows + result.flows
-    events = await trim_log(engine, args.retention_ms)
-    return RetentionTrimmed(executions=executions, flows=flows, events=events, more=not left)

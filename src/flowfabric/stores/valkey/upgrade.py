@@ -12,8 +12,9 @@ import logging
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.core.earlier_retention import FLOW_SCOPE
 from flowfabric.core.events import Family
-from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, FLOW_RETENTION_SCOPE, RETENTION
+from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, RETENTION
 from flowfabric.stores.log import topics_of, unpack
 from flowfabric.stores.valkey.keys import STATE, row_member, scope_range
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
@@ -108,7 +109,7 @@ async def _move_rows(client: Client, shard: Keys) -> None:
     retention rows of flows move to an index of their own.
     """
     moves = [(index, "", DUE_EXECUTION) for index in FORMAT_1_TIMERS] + [
-        (RETENTION, FLOW_RETENTION_SCOPE, FLOW_RETENTION)
+        (RETENTION, FLOW_SCOPE, FLOW_RETENTION)
     ]
     moved = f"{shard.tag}moved"
     for source, scope, target in moves:

@@ -175,7 +175,7 @@ class RetentionConformance(StoreSuite):
     async def test_what_failed_may_be_kept_for_longer_than_the_rest(self, bed: Bed) -> None:
         """Failed executions and failed flows can have a longer retention period than other finished work.
 
-        The first retention pass postpones their deletion, and further passes change nothing until it is due.
+        Retention passes change nothing in them until their deletion is due.
         """
         ids = {name: (await bring(bed, name, 1))[0].execution_id for name in ENDED}
         graph = await Graph(bed).open("ab")

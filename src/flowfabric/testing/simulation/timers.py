@@ -16,7 +16,13 @@ if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
     from flowfabric.stores.base import Store
 
-_REMOVALS: Final = (indexes.RETENTION, indexes.FLOW_RETENTION, indexes.DUE_TALLY, indexes.DUE_DEDUP)
+_REMOVALS: Final = (
+    indexes.RETENTION,
+    indexes.FLOW_RETENTION,
+    indexes.RETENTION_RECHECK,
+    indexes.DUE_TALLY,
+    indexes.DUE_DEDUP,
+)
 _LEASE: Final = "lease_expiry"
 _ONE_OFF: Final = ("delayed_promoter", "execution_deadline")
 _STAYING: Final = "a wait on the worker"

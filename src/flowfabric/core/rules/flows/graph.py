@@ -23,6 +23,7 @@ from flowfabric.core.records import (
     flow_identity,
     key_for,
 )
+from flowfabric.core.retention import renewed_flow_hold
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -127,13 +128,10 @@ def require_open(work: Work, flow: Flow) -> None:
 
 
 def restart_retention(work: Work, flow: Flow) -> None:
-    """Bring a flow's next retention check forward, because the flow has been sealed or cancelled.
-
-    The longer retention period for idle flows that can be reopened no longer applies.
-    """
+    """Renew a flow's retention hold, after it has been sealed or cancelled, or its outcomes have changed."""
     progress = progress_of(work, flow)
-    if progress.retention_from is not None and progress.retention_from > work.now:
-        work.edit(progress).retention_from = work.now
+    if (hold := renewed_flow_hold(flow, progress, work.now)) != progress.retention_hold:
+        work.edit(progress).retention_hold = hold
 
 
 def read_graph(

@@ -33,6 +33,7 @@ from flowfabric.core.records import (
     Edge,
     EdgeGroup,
     Execution,
+    Flow,
     FlowMember,
     FlowNode,
     FlowProgress,
@@ -50,6 +51,7 @@ from flowfabric.core.rules.flows.graph import (
     get_record,
     get_records,
     progress_of,
+    restart_retention,
 )
 from flowfabric.core.rules.rollback.compensations import roll_back_first
 from flowfabric.core.rules.shared.transitions import (
@@ -296,6 +298,7 @@ def count_member(work: Work, member: Execution) -> None:
     counts[entry.counted] = counts.get(entry.counted, 0) - 1
     counts[outcome] = counts.get(outcome, 0) + 1
     progress.outcomes = {name: count for name, count in counts.items() if name and count}
+    restart_retention(work, get_record(work, Flow, identity))
     entry = work.edit(entry)
     entry.counted, entry.lost_sink = outcome, lost_sink
 
@@ -304,7 +307,8 @@ def counting_keys(member: Execution) -> tuple[Key, ...]:
     """Return the keys of the records that ``count_member`` reads."""
     identity = flow_identity(member.flow_id)
     member_key = key_for(FlowMember, f"{identity}/{member.flow_position}")
-    return member_key, key_for(FlowProgress, identity), key_for(FlowNode, member.execution_id)
+    flow_keys = key_for(Flow, identity), key_for(FlowProgress, identity)
+    return member_key, *flow_keys, key_for(FlowNode, member.execution_id)
 
 
 def counted_as(member: Execution) -> str:

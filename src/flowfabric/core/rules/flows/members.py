@@ -35,12 +35,14 @@ from flowfabric.core.commands import CancelFlowMemberArgs, Settled
 from flowfabric.core.events import Event, Family
 from flowfabric.core.inline_graphs import spill
 from flowfabric.core.records import (
+    ORDINARY_PERIOD,
     EdgeGroup,
     Execution,
     Flow,
     FlowMember,
     FlowProgress,
     Message,
+    RetentionHold,
     flow_identity,
     in_order,
     key_for,
@@ -109,7 +111,8 @@ def create_flow(work: Work, args: CreateFlowArgs) -> CreateFlowResult:
         indexed=True,
     )
     work.add(flow)
-    work.add(FlowProgress(flow_id=args.flow_id, namespace=args.namespace, retention_from=work.now))
+    hold = RetentionHold(ORDINARY_PERIOD, work.now)
+    work.add(FlowProgress(flow_id=args.flow_id, namespace=args.namespace, retention_hold=hold))
     work.publish(
         Event(
             family=Family.EXECUTION,

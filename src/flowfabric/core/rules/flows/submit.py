@@ -41,6 +41,7 @@ from flowfabric.core.records import (
     quota_identity,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.retention import is_keyed
 from flowfabric.core.rules.declarations import (
     call_digests_of,
     declarations_key,
@@ -51,7 +52,6 @@ from flowfabric.core.rules.flows.edges import add_edges
 from flowfabric.core.rules.flows.graph import flow_subject, get_flow, progress_of
 from flowfabric.core.rules.flows.joins import wait_for
 from flowfabric.core.rules.flows.members import add_member, create_flow, require_partition
-from flowfabric.core.rules.retention import is_keyed
 from flowfabric.core.rules.shared.debounce import queue_submissions
 from flowfabric.core.rules.submissions import as_given, create_execution, request_digest
 

@@ -37,6 +37,7 @@ from flowfabric.core.records import (
     in_order,
     schedule_identity,
 )
+from flowfabric.core.retention import first_hold
 from flowfabric.core.rules.shared.failure_hooks import queue_failure_hook
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
@@ -612,9 +613,10 @@ def end_execution(
     execution.suspended_reason = BlockingReason.NONE
     execution.failure_reason = failure_reason
     execution.failure_category = failure_category
-    execution.completed_at = execution.retention_from = work.now
+    execution.completed_at = work.now
     if execution.keyed_until is not None:
         execution.keyed_until = min(work.now + longest_key_window_ms(execution), SAFE_INTEGER_MAX)
+    execution.retention_hold = first_hold(execution, work.now)
     mark_transition(work, execution)
     mailbox = find_mailbox(work, execution) if execution.signal_count else None
     if mailbox is not None and (unread := count_by_name(mailbox).total()):
@@ -692,7 +694,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         execution.cancellation_reason = execution.cancelled_by = ""
         execution.deadline_at = renewed_deadline(execution, work.now)
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
-    execution.retention_from = execution.waiters_due_at = None
+    execution.retention_hold = execution.retention_from = execution.waiters_due_at = None
     execution.reason_id, execution.restarted_at = "", None
     execution.due_at, execution.ran_ms = work.now, 0
     execution.progress_pct = execution.progress_message = execution.progress_updated_at = None

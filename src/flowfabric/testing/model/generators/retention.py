@@ -19,7 +19,7 @@ from flowfabric.core.commands import (
     TrimFlowArgs,
 )
 from flowfabric.core.records import Execution, Flow, FlowProgress, key_for
-from flowfabric.core.rules.retention import flow_due_at
+from flowfabric.core.rules.retention import policy_of
 from flowfabric.stores.base import is_owned
 from flowfabric.testing.model.draw import TERMINAL, Draw, generator
 
@@ -83,7 +83,7 @@ def remove_flow(draw: Draw) -> RemoveFlowArgs:
     command = RemoveFlowArgs(flow_identity=_flow(draw), retention_ms=_retention_ms(draw))
     flow, progress = (draw.world.find(kind, command.flow_identity) for kind in (Flow, FlowProgress))
     if isinstance(flow, Flow) and isinstance(progress, FlowProgress):
-        return replace(command, members_checked_for=flow_due_at(flow, progress, command))
+        return replace(command, members_checked_for=policy_of(command).flow_hold(flow, progress))
     return command
 
 

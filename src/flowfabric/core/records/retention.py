@@ -1,0 +1,31 @@
+"""Retention holds: the stored reasons for which executions and flows are kept."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from flowfabric.contracts.states import TerminalOutcome
+
+FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
+"""The outcomes to which the retention period for failures applies."""
+
+
+ORDINARY_PERIOD: Final = ""
+FAILED_PERIOD: Final = "failed"
+NO_PERIOD: Final = "date"
+"""The period of a hold that ends at its own time, whatever the settings are."""
+
+
+class RetentionHold(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """A period that must pass before a record is examined for deletion, and the time at which it starts.
+
+    A hold names its period instead of storing a length, so it stays true when the settings change.
+    """
+
+    period: str
+    """One of the three periods above. It is also the scope of the hold's index row."""
+    since: int
+    recheck_at: int | None = None
+    """The time of an earlier examination, if the hold rests on other executions, which may change."""

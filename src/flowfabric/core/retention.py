@@ -1,0 +1,105 @@
+"""The retention policy: the holds that an execution or a flow has by itself, and when they end.
+
+A record may be deleted once all its holds have ended. ``core.rules.retention`` adds those of its relatives.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from flowfabric.contracts.limits import (
+    DAY_MS,
+    IDEMPOTENCY_WINDOW_MS,
+    IDLE_FLOW_RETENTION_MS,
+    SAFE_INTEGER_MAX,
+)
+from flowfabric.core.records import (
+    FAILED_PERIOD,
+    FAILURES,
+    NO_PERIOD,
+    ORDINARY_PERIOD,
+    RetentionHold,
+    kept_until,
+)
+
+if TYPE_CHECKING:
+    from flowfabric.core.records import Execution, Flow, FlowProgress
+
+RECHECK_MS_MIN: Final = 600_000
+RECHECK_MS_MAX: Final = DAY_MS
+
+WHILE_OPEN: Final = RetentionHold(NO_PERIOD, SAFE_INTEGER_MAX)
+"""The hold of an execution or flow that has not ended."""
+NO_HOLD: Final = RetentionHold(NO_PERIOD, 0)
+
+
+class RetentionPolicy(NamedTuple):
+    """The lengths of the retention periods, as the process that deletes has them configured."""
+
+    retention_ms: int
+    failed_retention_ms: int | None
+
+    def length_ms(self, period: str) -> int:
+        if period == FAILED_PERIOD and self.failed_retention_ms is not None:
+            return self.failed_retention_ms
+        return 0 if period == NO_PERIOD else self.retention_ms
+
+    def ends_at(self, hold: RetentionHold) -> int:
+        return hold.since + self.length_ms(hold.period)
+
+    def longest(self, *holds: RetentionHold) -> RetentionHold:
+        """Return the hold that ends last, or the first of several such holds."""
+        return max(holds, key=self.ends_at)
+
+    def execution_hold(self, execution: Execution, *, keeps_failure: bool = True) -> RetentionHold:
+        """Return an execution's longest hold, regardless of other executions."""
+        if execution.completed_at is None:
+            return WHILE_OPEN
+        has_failed = keeps_failure and execution.outcome in FAILURES
+        return self.longest(
+            RetentionHold(FAILED_PERIOD if has_failed else ORDINARY_PERIOD, execution.completed_at),
+            RetentionHold(NO_PERIOD, min(kept_until(execution), SAFE_INTEGER_MAX)),
+        )
+
+    def flow_hold(self, flow: Flow, progress: FlowProgress) -> RetentionHold:
+        """Return a flow's longest hold, regardless of its members' holds."""
+        if sum(progress.outcomes.values()) < flow.node_count or not (flow.is_closed or flow.ends_when_idle):
+            return WHILE_OPEN
+        ended_at = max(flow.last_mutation_at, progress.counted_at or 0)
+        least_ms = IDLE_FLOW_RETENTION_MS if flow.ends_when_idle else 0
+        least_ms = IDEMPOTENCY_WINDOW_MS if is_keyed(flow) else least_ms
+        period = _flow_period(flow, progress)
+        return self.longest(RetentionHold(period, ended_at), RetentionHold(NO_PERIOD, ended_at + least_ms))
+
+    def recheck_ms(self, hold: RetentionHold) -> int:
+        """Return the time between two examinations of a record that another execution holds."""
+        if hold == WHILE_OPEN:
+            return min(max(self.retention_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
+        return RECHECK_MS_MAX
+
+
+def first_hold(execution: Execution, now: int) -> RetentionHold:
+    """Return a hold for an execution that ends now. It need not be the longest, so it needs no settings."""
+    if execution.keyed_until is not None and execution.keyed_until > now:
+        return RetentionHold(NO_PERIOD, execution.keyed_until)
+    has_failed = execution.outcome in FAILURES
+    return RetentionHold(FAILED_PERIOD if has_failed else ORDINARY_PERIOD, now)
+
+
+def renewed_flow_hold(flow: Flow, progress: FlowProgress, now: int) -> RetentionHold:
+    """Return a hold for a flow that has just changed, which may have made its stored hold too long."""
+    hold, period = progress.retention_hold, _flow_period(flow, progress)
+    # An earlier start of the same period is still true, and keeping it saves a write to the index.
+    return hold if hold is not None and hold.period == period else RetentionHold(period, now)
+
+
+def _flow_period(flow: Flow, progress: FlowProgress) -> str:
+    return ORDINARY_PERIOD if FAILURES.isdisjoint(progress.outcomes) or is_keyed(flow) else FAILED_PERIOD
+
+
+def is_keyed(flow: Flow) -> bool:
+    """Return whether a submitted flow's id derives from an idempotency key, as a version 5 UUID shows.
+
+    The key cannot be reused until the flow is deleted, so a failure must not extend the flow's retention.
+    """
+    return bool(flow.submission_sha256) and flow.flow_id[14] == "5"

@@ -1,0 +1,184 @@
+"""Retention applies the current periods to the current state, whatever an earlier sweep has concluded."""
+
+import math
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from flowfabric import Failure, Fatal, FlowFabric, Task
+from flowfabric.audit import audit
+from flowfabric.contracts import TrimRetentionArgs
+from flowfabric.contracts.limits import DAY_MS, SAFE_INTEGER_MAX
+from flowfabric.core.indexes import index_rows
+from flowfabric.core.records import Execution, FlowProgress
+from flowfabric.engine.duties.loop import sweep
+from flowfabric.engine.duties.table import retention_duties
+from flowfabric.stores.base import Change, Commit
+from flowfabric.testing.dump import all_records
+from tests.simulations import on
+
+pytestmark = pytest.mark.slow
+
+HOUR_MS = DAY_MS // 24
+FAILURES = ("run", "keyed run", "flow", "child", "child of a member", "hook", "fork", "submitter")
+"""Every way in which a failure keeps records."""
+ON_STORES = on("memory", "sqlite", "postgres", "valkey", "cluster")
+
+
+@pytest.fixture
+def printer():
+    return {"has_paper": False}
+
+
+@pytest.fixture
+def ff(printer):
+    ff = FlowFabric("memory://", retention=math.inf)
+
+    @ff.handler
+    async def letter(task: Task, needs_paper: bool) -> None:
+        await task.step("write", int)
+        if needs_paper and not printer["has_paper"]:
+            raise Fatal("out of paper")
+
+    @ff.handler
+    async def mailing(task: Task, needs_paper: bool) -> None:
+        await task.map(letter, [False])
+        await task.step("pause", int)
+        await task.map(letter, [needs_paper], return_exceptions=True)
+
+    @ff.handler
+    async def office(task: Task) -> None:
+        await ff.submit(letter, False)
+        if not printer["has_paper"]:
+            raise Fatal("out of paper")
+
+    @ff.handler
+    async def alert(failure: Failure) -> None:
+        if not printer["has_paper"]:
+            raise Fatal("out of paper")
+
+    return ff
+
+
+async def fail(ff, sim, shape):
+    """Submit work that fails, and return its number of runs."""
+    kind = "mailing" if "child" in shape else "letter"
+    if shape in ("flow", "keyed flow", "child of a member"):
+        flow = ff.flow("post")
+        flow.add(kind, True)
+        await ff.submit_flow(flow, idempotency_key="monday" if "keyed" in shape else None)
+    elif shape == "fork":
+        original = await ff.submit("mailing", False)
+        await sim.settle()
+        await original.fork("pause", input=True)
+    elif shape == "submitter":
+        await ff.submit("office")
+    else:
+        options = {"keyed run": {"idempotency_key": "monday"}, "hook": {"on_failure": ff.handlers["alert"]}}
+        await ff.submit(kind, True, **options.get(shape, {}))
+    await sim.settle()
+    return await ff.runs().count()
+
+
+async def by_duties(sim, retention_ms, failed_ms):
+    now = await sim.engine.now()
+    for duty in retention_duties(retention_ms, failed_ms):
+        if duty.grace_ms < now:
+            await sweep(sim.engine, duty)
+
+
+async def by_hand(sim, retention_ms, failed_ms, limit=1_000):
+    trim = TrimRetentionArgs(retention_ms=retention_ms, failed_retention_ms=failed_ms, limit=limit)
+    [trimmed] = await sim.engine.execute_unrestricted([trim])
+    return trimmed.more
+
+
+async def store_dates(sim, date):
+    """Replace every hold with a date, as store formats 1 to 4 had it."""
+    store = sim.engine.store
+    keys = [key async for key, _ in all_records(store)]
+    for _, version, record in (await store.load(keys)).rows:
+        if isinstance(record, (Execution, FlowProgress)):
+            old = replace(record, retention_hold=None, retention_from=date)
+            change = Change(record.key, version, old)
+            gone, new = index_rows(record) - index_rows(old), index_rows(old) - index_rows(record)
+            await store.commit(Commit(await store.now(), [change], [], list(gone), list(new), [], [], []))
+    sim.engine.cache.clear()
+
+
+@pytest.mark.parametrize("trim", [by_hand, by_duties])
+@pytest.mark.parametrize("has_dates", [False, True])
+@pytest.mark.parametrize("days", [5, 60])
+@pytest.mark.parametrize("shape", FAILURES)
+async def test_a_changed_period_applies_to_the_millisecond(ff, sim, *, shape, days, has_dates, trim):
+    count, ended_at = await fail(ff, sim, shape), await sim.engine.now()
+    await sim.advance(timedelta(days=3))
+    await by_duties(sim, DAY_MS, 30 * DAY_MS)
+    if has_dates:
+        await store_dates(sim, ended_at + 29 * DAY_MS)
+    for span, left in (timedelta(days=days - 3, milliseconds=-1), count), (timedelta(milliseconds=1), 0):
+        await sim.advance(span)
+        await trim(sim, DAY_MS, days * DAY_MS)
+        assert await ff.runs().count() == left
+        assert not (await audit(sim.engine)).violations
+
+
+@ON_STORES
+@pytest.mark.parametrize("trim", [by_hand, by_duties])
+async def test_failures_that_were_kept_for_ever_go_with_a_shorter_period(ff, sim, trim):
+    counts = [await fail(ff, sim, shape) for shape in FAILURES]
+    await sim.advance(timedelta(days=3))
+    await trim(sim, DAY_MS, SAFE_INTEGER_MAX)
+    assert await ff.runs().count() == counts[-1]
+    assert not (await audit(sim.engine)).violations
+    await trim(sim, 12 * HOUR_MS, None)
+    assert await ff.runs().count() == 0
+
+
+@pytest.mark.parametrize("trim", [by_hand, by_duties])
+@pytest.mark.parametrize("shape", FAILURES)
+async def test_repaired_work_is_kept_like_completed_work(ff, sim, printer, shape, trim):
+    await fail(ff, sim, shape)
+    await sim.advance(timedelta(days=3))
+    await by_duties(sim, DAY_MS, 30 * DAY_MS)
+    printer["has_paper"] = True
+    for failed in [run async for run in ff.runs(state="failed")]:
+        await failed.replay(keep_journal=True)
+        await sim.settle()
+    await sim.advance(timedelta(days=1, milliseconds=-1))
+    await trim(sim, DAY_MS, 30 * DAY_MS)
+    assert await failed.result() is None
+    await sim.advance(timedelta(milliseconds=1))
+    await trim(sim, DAY_MS, 30 * DAY_MS)
+    assert await ff.runs().count() == 0
+
+
+@pytest.mark.parametrize("trim", [by_hand, by_duties])
+@pytest.mark.parametrize(
+    ("shape", "retention_ms", "failed_ms", "kept_ms"),
+    [
+        ("keyed flow", HOUR_MS, None, DAY_MS),
+        ("keyed run", HOUR_MS, None, DAY_MS),
+        ("keyed flow", 7 * DAY_MS, 30 * DAY_MS, 7 * DAY_MS),
+        ("run", 7 * DAY_MS, HOUR_MS, HOUR_MS),
+        ("flow", 7 * DAY_MS, HOUR_MS, HOUR_MS),
+        ("child", 7 * DAY_MS, HOUR_MS, 7 * DAY_MS),
+    ],
+)
+async def test_work_is_kept_for_its_longest_hold(ff, sim, *, trim, shape, retention_ms, failed_ms, kept_ms):
+    count = await fail(ff, sim, shape)
+    for span_ms, left in (kept_ms - 1, count), (1, 0):
+        await sim.advance(timedelta(milliseconds=span_ms))
+        await trim(sim, retention_ms, failed_ms)
+        assert await ff.runs().count() == left
+
+
+async def test_runs_that_others_keep_do_not_use_up_the_limit_of_a_pass(ff, sim):
+    for _ in range(4):
+        await fail(ff, sim, "submitter")
+        await sim.advance(timedelta(hours=1))
+        await by_hand(sim, 0, DAY_MS)
+    await (await anext(aiter(ff.runs(state="failed")))).delete()
+    assert not await by_hand(sim, 0, DAY_MS, limit=2)
+    assert await ff.runs().count() == 6
