@@ -52,9 +52,11 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
                     arguments.seed_adoption = HashSeedAdoption(arguments.verb, arguments.settings.file)
                     if project is None:
                         arguments.seed_adoption.before_import(arguments.url, arguments.namespace)
+                from flowfabric.cli.ignored_options import check_ignored_options
                 from flowfabric.cli.session import run
 
                 verb = getattr(import_module(module), name)
+            check_ignored_options(arguments)
             if "key_choice" in arguments and arguments.key is not None:
                 from flowfabric.cli.run_keys import run_with_key
 

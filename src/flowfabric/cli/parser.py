@@ -71,6 +71,7 @@ def parse_arguments(argv: Sequence[str] | None, project: Project | None = None) 
     if specs := parsed.get("action_specs"):
         arguments.writes = specs[arguments.action].writes
     arguments.json, arguments.config = parsed.get("json", False), parsed.get("config")
+    arguments.has_namespace_flag = bool(parsed.get("namespace"))
     return arguments
 
 

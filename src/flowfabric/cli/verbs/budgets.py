@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from msgspec.structs import asdict
 
 from flowfabric.cli.exits import UsageError
-from flowfabric.cli.options import given_options, typed_flag
+from flowfabric.cli.options import given_options
 from flowfabric.cli.output import (
     field_lines,
     iso_times,
     print_each,
-    print_note,
     print_result,
     shown_age,
     table,
@@ -163,9 +162,6 @@ async def _remove_overrides(kind: type[Budget | Quota], arguments: Namespace) ->
 
 
 async def _reset(arguments: Namespace) -> int:
-    # Earlier releases accepted the options of other actions here, so they are not refused.
-    for flag in sorted(given_options(arguments)):
-        print_note(f"warning: 'budget reset' ignores {typed_flag(arguments, flag)}")
     async with open_engine(arguments) as engine:
         budget = Budget(engine, arguments.namespace, arguments.name)
         outcome = await engine.execute(ResetBudgetArgs(budget_id=budget.budget_id))
