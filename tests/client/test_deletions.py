@@ -351,10 +351,14 @@ async def test_flows_that_hold_each_others_children_are_deleted_in_turn(ff, sim,
         [child] = [one async for one in ff.runs(tags={"person": MARKER + parent_id[-8:]})]
         await ff.engine.execute(AddExecutionToFlowArgs(flow_id=flow_id, execution_id=child.execution_id))
     await sim.settle()
-    with pytest.raises(errors.ExecutionNotEligible, match=f"Delete the flow {flow_ids[1]} too"):
-        await ff.engine.execute(DeleteFlowArgs(flow_id=flow_ids[0]))
+    for dry_run, left in (True, 2 * count), (False, 2 * count - 2), (True, 2 * count - 2):
+        with pytest.raises(errors.ExecutionNotEligible, match=f"Delete the flow {flow_ids[1]} too") as raised:
+            await ff.engine.execute(DeleteFlowArgs(flow_id=flow_ids[0], dry_run=dry_run))
+        assert raised.value.details["is_partial"]
+        assert await ff.runs().count() == left
     for flow_id in reversed(flow_ids[1:]):
-        await ff.engine.execute(DeleteFlowArgs(flow_id=flow_id))
+        preview = await ff.engine.execute(DeleteFlowArgs(flow_id=flow_id, dry_run=True))
+        assert await ff.engine.execute(DeleteFlowArgs(flow_id=flow_id)) == preview
     await sim.advance(600)
     assert await ff.runs().count() == 0
     assert await traces(sim) == []

@@ -6,9 +6,17 @@ from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.audit import audit
-from flowfabric.contracts import DeleteFlowArgs, ExplainExecutionArgs, ReadRunArgs, TrimRetentionArgs
+from flowfabric.contracts import (
+    DeleteExecutionArgs,
+    DeleteFlowArgs,
+    ExplainExecutionArgs,
+    ReadRunArgs,
+    TrimRetentionArgs,
+)
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.commands import TrimExecutionArgs, TrimFlowArgs
 from flowfabric.core.records import Execution, Lock, flow_identity
@@ -287,13 +295,15 @@ class History:
         )
 
     async def _delete(self, run):
-        if run.flow_id:
-            deletion = DeleteFlowArgs(flow_id=run.flow_id)
-            await self._attempt(
-                f"delete the flow of {self._name(run)}", lambda: self.ff.engine.execute(deletion)
-            )
-        else:
-            await self._attempt(f"delete {self._name(run)}", self.ff.run(run.execution_id).delete)
+        deletion = (
+            DeleteFlowArgs(flow_id=run.flow_id)
+            if run.flow_id
+            else DeleteExecutionArgs(execution_id=run.execution_id)
+        )
+        subject, execute = "the flow of " * bool(run.flow_id) + self._name(run), self.ff.engine.execute
+        preview = await self._attempt(f"preview {subject}", lambda: execute(replace(deletion, dry_run=True)))
+        if preview != await self._attempt(f"delete {subject}", lambda: execute(deletion)):
+            raise Fault(f"the deletion differs from its dry run, which gave {preview}")
 
     async def _trim(self, retention_ms, failed_ms):
         trim = TrimRetentionArgs(retention_ms=retention_ms, failed_retention_ms=failed_ms)

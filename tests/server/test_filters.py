@@ -78,3 +78,10 @@ async def test_an_empty_idempotency_key_joins_no_bulk_actions(client):
         await submit(client, "mail")
         await client.post("/v1/bulk", json=CANCEL, headers={"Idempotency-Key": ""})
     assert (await seen(client, "/v1/view/executions", state="cancelled"))["total_returned"] == 2
+
+
+async def test_a_dry_run_keeps_the_cut_off_time_of_its_bulk_action(client):
+    await submit(client, "mail")
+    preview = await client.post("/v1/bulk", json=CANCEL | {"as_of": 1, "dry_run": True})
+    started = await client.post("/v1/bulk", json=CANCEL | {"as_of": 1})
+    assert preview.json()["count"] == started.json()["done"] == 0

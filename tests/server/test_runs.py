@@ -158,6 +158,24 @@ async def test_a_graph_is_submitted_in_one_request(client: httpx.AsyncClient) ->
     assert (again.status_code, again.json()) == (200, {**graph, "duplicate": True})
 
 
+@pytest.mark.parametrize(
+    ("member", "key", "is_refused"),
+    [
+        ({"kind": "y"}, "g", True),
+        ({"kind": "x"}, "g", False),
+        ({"kind": "x", "budgets": ["none"]}, "h", True),
+    ],
+)
+async def test_validating_a_graph_gives_the_answer_of_submitting_it(client, member, key, is_refused):
+    first = {"kind": "order", "members": {"a": {"kind": "x"}}, "idempotency_key": "g"}
+    await client.post("/v1/graphs", json=first)
+    second = first | {"members": {"a": member}, "idempotency_key": key}
+    checked, real = [await client.post(f"/v1/graphs?validate={flag}", json=second) for flag in (1, 0)]
+    assert (checked.status_code, checked.is_error) == (real.status_code, is_refused)
+    assert checked.status_code != 400
+    assert checked.json().get("duplicate") == real.json().get("duplicate")
+
+
 async def test_a_graph_can_be_validated_only(client: httpx.AsyncClient) -> None:
     answer = await client.post("/v1/graphs?validate=1", json=GRAPH)
     assert (answer.status_code, answer.json()["valid"]) == (200, True)

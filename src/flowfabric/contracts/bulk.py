@@ -100,6 +100,8 @@ class PreviewBulkArgs(Command[BulkPreview]):
     act: BulkAct
     filter: ExecutionFilter
     cursor: OptionalName | None = None
+    as_of: TimestampMs | None = None
+    """A cut-off time, as in ``StartBulkArgs``."""
 
     def validate(self) -> None:
         """Reject a deletion without a filter."""

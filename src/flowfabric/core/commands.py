@@ -11,6 +11,7 @@ import msgspec
 
 from flowfabric.contracts.base import Command, Outcome
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult
+from flowfabric.contracts.flows import SubmitFlowArgs, SubmitFlowResult
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import (
     BudgetId,
@@ -372,6 +373,7 @@ class BeginDeletionArgs(Command[bool]):
     reason: Text = ""
     tree_size: int = 0
     """The number of executions to record in the operator log. A descendant has 0, and gets no entry."""
+    dry_run: bool = False
 
 
 class BeginFlowDeletionArgs(Command[bool]):
@@ -381,6 +383,16 @@ class BeginFlowDeletionArgs(Command[bool]):
     reason: Text = ""
     tree_size: int = 0
     """The number of executions that go with the flow, for the operator log."""
+    dry_run: bool = False
+
+
+class CheckFlowArgs(Command[SubmitFlowResult]):
+    """Return or raise what submitting a flow would, without storing anything."""
+
+    submission: SubmitFlowArgs
+
+    def validate(self) -> None:
+        self.submission.validate()
 
 
 class FreeKeyArgs(Command[bool]):

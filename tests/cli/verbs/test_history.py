@@ -2,10 +2,12 @@
 
 import io
 import logging
+from unittest.mock import AsyncMock
 
 import pytest
 
 from flowfabric import Debounce, SyncTask
+from flowfabric.errors import ExecutionNotEligible
 from flowfabric.sync import FlowFabric
 from flowfabric.testing import simulate
 
@@ -115,6 +117,19 @@ def test_delete_by_filter_names_the_open_run_and_exits_with_1(shell, ff):
     waiting = ended(ff, "order", "1", tags={"customer": "acme"}, delay=3_600)
     code, printed = shell.run("delete", "--tag", "customer=acme", "--yes", "--json")
     assert (code, printed, waiting in shell.err) == (1, '{"count":1}\n', True)
+
+
+def test_a_flow_that_can_only_go_in_part_is_still_offered(shell, ff, monkeypatch):
+    refusal = ExecutionNotEligible(flow_id="other")
+    monkeypatch.setattr(
+        "flowfabric.engine.operations.deletions._kept_by_flow", AsyncMock(return_value=refusal)
+    )
+    monkeypatch.setattr("sys.stdin", Terminal("y\n"))
+    (shell.folder / "flow.json").write_text('{"kind": "f", "members": {"a": {"kind": "part", "input": 1}}}')
+    flow_id = shell.out("flow", "submit", "flow.json")
+    ff.sim.advance(5)
+    assert shell.out("flow", "delete", flow_id).startswith("deleted")
+    assert "would be deleted, except" in shell.err
 
 
 def test_a_flow_is_deleted_as_a_whole(shell, ff):

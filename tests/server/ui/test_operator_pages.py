@@ -8,6 +8,7 @@ import logging
 import re
 from contextlib import suppress
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -20,6 +21,7 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_uuid4
+from flowfabric.errors import ExecutionNotEligible
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.server.ui.formats import duration
 from flowfabric.stores.urls import store_for
@@ -486,6 +488,21 @@ async def test_deleting_an_execution_counts_warns_and_leads_to_the_list(client, 
     for page in ("", "/steps", "/logs", "/replay", "/delete"):
         response = await client.get(address_of(run) + page)
         assert (response.status_code, "was deleted" in response.text) == (404, True), page
+
+
+async def test_a_flow_that_can_only_go_in_part_is_still_offered(client, ff, sim, monkeypatch):
+    refusal = ExecutionNotEligible(flow_id="other")
+    monkeypatch.setattr(
+        "flowfabric.engine.operations.deletions._kept_by_flow", AsyncMock(return_value=refusal)
+    )
+    flow = Flow("letters")
+    flow.add("send", Letter("1"))
+    flow_run = await ff.submit_flow(flow)
+    await sim.settle()
+    dialog = await read(client, f"/ui/flows/{flow_run.flow_id}/delete")
+    assert "would be deleted, except" in text(dialog)
+    await HtmlForm(dialog).send(client, REASON)
+    assert not await stored(sim.engine)
 
 
 async def test_deleting_a_merged_run_warns_of_the_other_submissions(client, ff, sim):

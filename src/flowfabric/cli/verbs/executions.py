@@ -55,6 +55,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import ExecutionWaived, WaiveExecutionArgs
 from flowfabric.core.instants import shown_time
 from flowfabric.engine.ids import new_uuid4
+from flowfabric.errors import ExecutionNotEligible
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -215,8 +216,14 @@ def _note_merged(count: int) -> None:
 def delete_flow(arguments: Namespace, flow_id: str) -> int:
     """Run ``flowfabric flow delete``."""
     if not arguments.yes and is_interactive():
-        total = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, dry_run=True))).executions
-        if not is_confirmed(f"The flow has {counted(total)}.", "Delete it for good?"):
+        try:
+            total = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, dry_run=True))).executions
+            summary = f"The flow has {counted(total)}."
+        except ExecutionNotEligible as refusal:
+            if not refusal.details.get("is_partial"):
+                raise
+            summary = refusal.message
+        if not is_confirmed(summary, "Delete it for good?"):
             return REFUSED
     reason = arguments.reason if "--because" in given_options(arguments) else ""
     deleted = run(execute(arguments, DeleteFlowArgs(flow_id=flow_id, reason=reason)))

@@ -57,6 +57,8 @@ def begin_deletion(work: Work, args: BeginDeletionArgs) -> bool:
             f"The failure hook of {args.execution_id} has not ended. Wait for it or cancel it first.",
             execution_id=args.execution_id,
         )
+    if args.dry_run:
+        return True
     execution = work.edit(execution)
     execution.removing_since, execution.is_deleted, execution.tags = work.now, True, {}
     if execution.overlap is not None:
@@ -90,6 +92,8 @@ def begin_flow_deletion(work: Work, args: BeginFlowDeletionArgs) -> bool:
         raise errors.ExecutionNotTerminal(
             f"The flow {args.flow_id} has not ended. Wait for it or cancel it first.", flow_id=args.flow_id
         )
+    if args.dry_run:
+        return True
     flow = work.edit(flow)
     flow.removing_since, flow.is_deleted = work.now, True
     request = request_mark(work.envelope)

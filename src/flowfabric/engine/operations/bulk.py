@@ -81,6 +81,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     effects = Counter[str]()
     async for matches in scan.batches(PREVIEWED_FIELDS):
         selected, skipped = await _select(search, args.act, criteria, matches)
+        selected = selected if args.as_of is None else _existing_at(args.as_of, selected)
         example_ids += [one.execution_id for one in selected[: EXAMPLES - len(example_ids)]]
         times += map(ended_or_created_at, selected)
         children += skipped
@@ -211,11 +212,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         matches = await in_replay_order(engine, bulk, matches)
     selected, children = await _select(search, request.act, criteria, matches)
     until = bulk.started_at if request.as_of is None else min(request.as_of, bulk.started_at)
-    batch = {
-        execution.execution_id: execution.replay_count
-        for execution in selected
-        if ended_or_created_at(execution) <= until
-    }
+    batch = {execution.execution_id: execution.replay_count for execution in _existing_at(until, selected)}
     # A deletion must not pass over an execution in silence because it has ended a moment ago.
     late = [
         BulkRefusal(execution_id=one.execution_id, code=errors.ExecutionNotEligible.code, message=ENDED_LATER)
@@ -234,6 +231,11 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         refused=progress.refused + len(late),
         refusals=(*progress.refusals, *late)[:REFUSALS_KEPT],
     )
+
+
+def _existing_at(until: int, executions: list[Outline]) -> list[Outline]:
+    """Leave out the executions that were submitted or have ended after a cut-off time."""
+    return [execution for execution in executions if ended_or_created_at(execution) <= until]
 
 
 def _candidates(act: BulkAct, criteria: ExecutionFilter) -> ExecutionFilter:

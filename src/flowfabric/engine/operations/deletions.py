@@ -87,16 +87,19 @@ async def delete_executions(
     allowed = {execution_id: size for execution_id, size in results.items() if isinstance(size, int)}
     if allowed:
         _require_erasable_events(engine)
-    if allowed and not dry_run:
         beginnings = [
-            (BeginDeletionArgs(execution_id=execution_id, reason=reason, tree_size=size), envelope)
-            for execution_id, size in allowed.items()
+            (
+                BeginDeletionArgs(execution_id=root_id, reason=reason, tree_size=size, dry_run=dry_run),
+                envelope,
+            )
+            for root_id, size in allowed.items()
         ]
         begun = zip(allowed, await engine.decide(beginnings), strict=True)
         results |= {execution_id: result for execution_id, result in begun if isinstance(result, Exception)}
-        if not await _finish(engine, list(allowed), envelope):
+        if dry_run or not await _finish(engine, list(allowed), envelope):
             for root in await load_all(engine.store, Execution, list(allowed)):
-                results[root.execution_id] = await _kept_by_flow(engine, root) or results[root.execution_id]
+                if refusal_by_flow := await _kept_by_flow(engine, root, None):
+                    results[root.execution_id] = refusal_by_flow
     return [results[execution_id] for execution_id in ids]
 
 
@@ -106,6 +109,7 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
 
     Raises:
         FlowNotFound: the flow does not exist.
+        ExecutionNotEligible: a dependant is in another flow. With ``is_partial``, the rest is deleted.
         ExecutionNotTerminal: a member, a dependant, or an execution that reads from them has not ended.
     """
     flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
@@ -125,20 +129,22 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
         if not (flow.is_deleted or await _is_kept_by(engine, keeper_id, args.flow_id, set())):
             raise in_flow(member)
     _require_erasable_events(engine)
-    if not args.dry_run:
-        beginning = BeginFlowDeletionArgs(flow_id=args.flow_id, reason=args.reason, tree_size=count)
-        await decide_one(engine, beginning, envelope)
-        if not await _finish_flow(engine, flow.identity, envelope):
-            async for ids in _member_pages(engine, flow):
-                for member in await load_all(engine.store, Execution, ids):
-                    if (refusal := await _kept_by_flow(engine, member)) is not None:
-                        raise errors.ExecutionNotEligible(
-                            f"The flow is deleted, except for descendants in another flow. Delete the flow "
-                            f"{refusal.details['flow_id']} too.",
-                            **refusal.details,
-                        )
-        if flow.is_deleted:
-            count = await _deleted_before(engine, envelope, flow_id=args.flow_id) or count
+    beginning = BeginFlowDeletionArgs(
+        flow_id=args.flow_id, reason=args.reason, tree_size=count, dry_run=args.dry_run
+    )
+    await decide_one(engine, beginning, envelope)
+    if args.dry_run or not await _finish_flow(engine, flow.identity, envelope):
+        async for ids in _member_pages(engine, flow):
+            for member in await load_all(engine.store, Execution, ids):
+                if (refusal := await _kept_by_flow(engine, member, args.flow_id)) is not None:
+                    raise errors.ExecutionNotEligible(
+                        f"The flow {'would be' if args.dry_run else 'is'} deleted, except for descendants in "
+                        f"another flow. Delete the flow {refusal.details['flow_id']} too.",
+                        **refusal.details,
+                        is_partial=True,
+                    )
+    if flow.is_deleted:
+        count = await _deleted_before(engine, envelope, flow_id=args.flow_id) or count
     return ExecutionsDeleted(executions=count)
 
 
@@ -216,13 +222,18 @@ async def _is_kept_by(engine: Context, flow_id: str, keeper_id: str, seen: set[s
     return False
 
 
-async def _kept_by_flow(engine: Context, execution: Execution) -> errors.ExecutionNotEligible | None:
-    """Return the refusal for a dependant that has joined a flow since the check, if there is one."""
+async def _kept_by_flow(
+    engine: Context, execution: Execution, deleted_flow_id: str | None
+) -> errors.ExecutionNotEligible | None:
+    """Return the refusal for a dependant that stays because of its flow, before or after a deletion."""
     async for page in dependant_pages(engine, execution):
         for dependant in page:
             if dependant.flow_id is not None and not dependant.is_deleted:
-                return in_flow(dependant)
-            if refusal := await _kept_by_flow(engine, dependant):
+                flow = await load_one(engine.store, Flow, flow_identity(dependant.flow_id))
+                stays = flow is not None and flow.removing_since is None and flow.flow_id != deleted_flow_id
+                if stays or not is_terminal(dependant):
+                    return in_flow(dependant)
+            if refusal := await _kept_by_flow(engine, dependant, deleted_flow_id):
                 return refusal
     return None
 

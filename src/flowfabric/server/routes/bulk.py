@@ -55,7 +55,7 @@ async def start_bulk(request: ApiRequest) -> Response:
     command = StartBulkArgs(bulk_id=bulk_id, namespace=namespace, **fields)
     if is_dry_run:
         check(as_principal(request.principal, command))
-        preview = PreviewBulkArgs(act=command.act, filter=command.filter)
+        preview = PreviewBulkArgs(act=command.act, filter=command.filter, as_of=command.as_of)
         outcome = await request.engine.execute(preview, namespace=namespace)
         return outcome_response(request, await request.masked(preview, outcome))
     response = outcome_response(request, await request.execute(command))

@@ -21,20 +21,18 @@ from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
 from flowfabric.client.submissions import Submissions, with_ascending_ids
 from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.check import check
-from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
-from flowfabric.contracts.flows import FlowExists
+from flowfabric.contracts.flows import FlowExists, SubmitFlowArgs
 from flowfabric.contracts.ids import DurationMs, Tags
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.runs import ReadRunArgs, RunView
-from flowfabric.core.declared_inputs import require_fitting_input
+from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.topics import ended_topic
+from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Refused
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, whole_number
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from flowfabric.server.request import ApiRequest
 
 WAIT_MS_MAX: Final = 30_000
@@ -174,26 +172,14 @@ async def submit_graph(request: ApiRequest) -> Response:
     except (ValueError, TypeError) as error:
         raise errors.InvalidInput(field="body", rule=str(error)[:1_000], rule_is="problem") from error
     if request.query_number("validate", 0, 1):
-        check(command)
-        await _require_fitting_inputs(request, command.executions)
-        return request.respond(GraphAnswer("", dict.fromkeys(ids, "")))
+        check(submission := as_principal(request.principal, command))
+        assert isinstance(submission, SubmitFlowArgs)
+        exists = isinstance(await request.execute_internal(CheckFlowArgs(submission=submission)), FlowExists)
+        return request.respond(GraphAnswer("", dict.fromkeys(ids, ""), duplicate=exists))
     outcome = await request.execute(command)
     duplicate = isinstance(outcome, FlowExists)
     answer = GraphAnswer(outcome.flow_id, ids, duplicate=duplicate)
     return request.respond(answer, 200 if duplicate else 201)
-
-
-async def _require_fitting_inputs(request: ApiRequest, members: Sequence[CreateExecutionArgs]) -> None:
-    """Validate the members' inputs against their handler declarations, without submitting them."""
-    in_force: dict[str, list[HandlerDeclaration]] = {}
-    for member in members:
-        if (kind := member.execution_kind) not in in_force:
-            page = await request.execute_internal(ListDeclarationsArgs(namespace=member.namespace, kind=kind))
-            in_force[kind] = [
-                entry.declaration for entry in page.declarations if entry.is_served or entry.is_current
-            ]
-        if in_force[kind]:
-            require_fitting_input(in_force[kind], member)
 
 
 def _idempotency_key(request: ApiRequest, key: str | None, position: int = 0) -> str | None:

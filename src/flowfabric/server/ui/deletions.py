@@ -39,12 +39,13 @@ async def _dialog(
     request: PageRequest, command: DeleteExecutionArgs | DeleteFlowArgs, subject: str, list_path: str
 ) -> Dialog:
     """Build a dialog that shows the count or the refusal of a dry run, and leads to a list afterwards."""
-    count, is_merged, refusal = 0, False, ""
+    count, is_merged, refusal, warning = 0, False, "", ""
     try:
         preview = await request.execute(replace(command, dry_run=True))
         count, is_merged = preview.executions, preview.is_merged
     except errors.StateRefusal as error:
-        refusal = error.message
+        # Flows that keep each other can only be deleted in part, one after the other.
+        refusal, warning = ("", error.message) if error.details.get("is_partial") else (error.message, "")
 
     async def act(reason: str) -> Response:
         deleted = await request.execute(replace(command, reason=reason))
@@ -56,5 +57,5 @@ async def _dialog(
         button=f"Delete {number(count, 'run')}" if count else "Delete",
         act=act,
         template="delete_dialog",
-        context={"count": count, "is_merged": is_merged, "refusal": refusal},
+        context={"count": count, "is_merged": is_merged, "refusal": refusal, "warning": warning},
     )

@@ -20,6 +20,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowResult,
 )
 from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.policies import resolve_names
 from flowfabric.core.records import (
@@ -40,7 +41,7 @@ from flowfabric.core.records import (
     lane_identity,
     quota_identity,
 )
-from flowfabric.core.registry import rule
+from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.retention import is_keyed
 from flowfabric.core.rules.declarations import (
     call_digests_of,
@@ -178,6 +179,15 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         flow.graph_revision += flow.edge_count
         work.edit(progress_of(work, flow)).is_inline = True
     return FlowSubmitted(flow_id=args.flow_id, execution_ids=ids)
+
+
+@rule(CheckFlowArgs, subject=no_subject, reads=lambda args: _read_keys(args.submission), query=True)
+def check_flow(work: Work, args: CheckFlowArgs) -> SubmitFlowResult:
+    """Run ``submit_flow``, and discard its changes."""
+    outcome = submit_flow(work, args.submission)
+    work.writes.clear()
+    work.events.clear()
+    return outcome
 
 
 def _calls_digest(work: Work, args: SubmitFlowArgs, *, is_as_given: bool = False) -> bytes:

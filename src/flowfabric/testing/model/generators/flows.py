@@ -45,7 +45,7 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.limits import TAGS_MAX
-from flowfabric.core.commands import CancelFlowMemberArgs, DeliverMessageArgs
+from flowfabric.core.commands import CancelFlowMemberArgs, CheckFlowArgs, DeliverMessageArgs
 from flowfabric.core.records import (
     Edge,
     EdgeGroup,
@@ -100,6 +100,12 @@ def submit_flow(draw: Draw) -> SubmitFlowArgs:
         ),
         seal=draw.chance(0.7),
     )
+
+
+@generator(CheckFlowArgs)
+def check_flow(draw: Draw) -> CheckFlowArgs:
+    """Check a flow without submitting it."""
+    return CheckFlowArgs(submission=submit_flow(draw))
 
 
 def _edges_among(draw: Draw, ids: list[str]) -> list[NewEdge]:
