@@ -7,6 +7,7 @@ from itertools import product
 
 import pytest
 
+from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms import WHOLE, form_fields, form_payload
 from flowfabric.server.forms.numbers import parse_limit, parse_number
@@ -26,7 +27,7 @@ def read(schema, text, current=None):
         ("-4.50", ["-4,50", "\u22124.50"]),
         ("1250.00", ["1.250,00", "1,250.00", "1 250,00", "1\u202f250,00", "1'250.00", "1250,00"]),
         ("1250000", ["1.250.000", "1,250,000", "1 250 000"]),
-        ("1.250", ["01.250", "01,250"]),
+        ("1250", ["01250"]),
         ("0.125", ["0.125", "0,125", ",125"]),
         *((text, [text]) for text in ("1.2500", "1234.567", "1.250e0", "-0.0", "0.0000001", str(2**70 + 1))),
         ("0.1000000000000000000000000000000001", ["0,1000000000000000000000000000000001"]),
@@ -38,7 +39,9 @@ def test_a_number_with_one_reading_keeps_its_digits(number, texts):
         assert read(DECIMAL, text) == f'"{number}"'
 
 
-@pytest.mark.parametrize("text", ["27.000", "1,250", "1.234", "-100.000", "+1,001", "1000,000"])
+@pytest.mark.parametrize(
+    "text", ["27.000", "1,250", "1.234", "-100.000", "+1,001", "1000,000", "01,250", "001.250"]
+)
 def test_an_ambiguous_number_is_refused_with_both_ways_to_write_it(text):
     for schema in ({"type": "number"}, DECIMAL, UNION, {}):
         with pytest.raises(InvalidInput, match="ambiguous") as refusal:
@@ -52,6 +55,12 @@ def test_an_ambiguous_number_is_refused_with_both_ways_to_write_it(text):
 def test_a_whole_number_has_no_three_decimals(text):
     with pytest.raises(InvalidInput, match=f"without a separator, as {re.sub('[.,]', '', text)}"):
         read({"type": "integer"}, text)
+
+
+def test_a_leading_zero_gives_no_whole_number_or_duration_a_reading():
+    for parse, text in ((parse_limit, "027.000"), (parse_duration_ms, "01.500h")):
+        with pytest.raises(ValueError, match="ambiguous"):
+            parse(text)
 
 
 def test_a_text_that_is_no_number_is_refused():

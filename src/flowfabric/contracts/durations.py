@@ -11,7 +11,7 @@ from datetime import UTC, datetime, tzinfo
 from typing import Final
 
 UNITS_MS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
-GROUPED_NUMBER: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
+GROUPED_NUMBER: Final = re.compile(r"0*[1-9]\d{0,2}\.\d{3}")
 """A number such as ``1.500``, whose point separates the thousands in many languages."""
 
 _PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhdw])", re.IGNORECASE | re.ASCII)

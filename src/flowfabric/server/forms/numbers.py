@@ -13,8 +13,8 @@ from typing import Final
 
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 
-_AMBIGUOUS: Final = re.compile(r"([-+\u2212]?)([1-9]\d*)([.,])(\d{3})", re.ASCII)
-"""One separator before exactly three digits."""
+_AMBIGUOUS: Final = re.compile(r"([-+\u2212]?)0*([1-9]\d*)([.,])(\d{3})", re.ASCII)
+"""One separator before exactly three digits. Leading zeros say nothing: the field may have shown a 0."""
 _GROUP_DIGITS: Final = 3
 _UNGROUPED: Final = re.compile(
     r"(?P<whole>\d*)(?:[.,](?P<fraction>\d+)|(?<=\d))(?P<exponent>[eE][-+]?\d{1,4})?", re.ASCII
