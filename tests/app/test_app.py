@@ -360,7 +360,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
     # What the app gives by itself, and the wire fields that mean nothing here.
     by_the_app = {"namespace", "execution_kind", "input_payload", "payload_encoding", "partition_id", "now"}
     by_the_app |= {"declared_parts", "is_handler_lock", "uncompared_tags", "carried_tags", "submitted_by"}
-    by_the_app |= {"input_name", "has_computed_lock", "call_digests", "positional_names"}
+    by_the_app |= {"input_name", "input_binding", "has_computed_lock", "call_digests", "positional_names"}
     by_the_app |= {
         "inherited_fields",
         "is_detached_child",

@@ -25,7 +25,8 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.options import OPTION_NAMES
 from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.core.call_digests import submitted_digests
+from flowfabric.core.call_digests import named_digests, submitted_digests
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import current_guard, may_pass
@@ -233,6 +234,7 @@ class Submissions:
                     rule_is="condition",
                 )
             lock, is_handler_lock = _chosen_lock(registered, options, value, payload, encoding)
+            checked_by = value.handler if type(value) is BoundCall else registered
             command = CreateExecutionArgs(
                 execution_id=_ids.mint(lock or quota_key) if execution_id is None else execution_id,
                 namespace=self.namespace,
@@ -240,6 +242,7 @@ class Submissions:
                 execution_kind=kind,
                 input_payload=payload,
                 payload_encoding=encoding,
+                input_binding=None if checked_by is None else checked_by.parameters.binding,
                 priority=priority if priority is not None else (registered.priority if registered else 0),
                 creator_identity=options.get("creator") or "",
                 idempotency_key=options.get("idempotency_key"),
@@ -258,7 +261,7 @@ class Submissions:
                     positional_names=positional_names_of(registered, value),
                     inherited_fields=inherited,
                 )
-                command = _with_set_digests(command, value)
+                command = _with_call_digests(command, value)
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=is_handler_lock)
             if type(value) is BoundCall or has_computed_lock:
@@ -523,9 +526,11 @@ def lock_for(
     return submitted_lock(given, None if handler is None else handler.parameters, value, payload, encoding)
 
 
-def _with_set_digests(command: CreateExecutionArgs, value: Any) -> CreateExecutionArgs:
-    """Add the digests of an input with sets, which the engine cannot tell from lists."""
+def _with_call_digests(command: CreateExecutionArgs, value: Any) -> CreateExecutionArgs:
+    """Add the digests that the engine cannot compute, because they depend on the input's Python types."""
     ordered = with_sorted_sets(value, command.input_payload, command.payload_encoding or "json")
+    if type(value) is dict and command.payload_encoding == ARGUMENTS and command.positional_names is None:
+        return replace(command, call_digests=named_digests(ordered or command.input_payload))
     if ordered is None:
         return command
     return replace(command, call_digests=submitted_digests(replace(command, input_payload=ordered)))

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.handles import *
     from flowfabric.contracts.history import *
     from flowfabric.contracts.ids import *
+    from flowfabric.contracts.inputs import *
     from flowfabric.contracts.journal import *
     from flowfabric.contracts.keyring import *
     from flowfabric.contracts.lanes import *

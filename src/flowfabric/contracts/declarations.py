@@ -19,6 +19,7 @@ from flowfabric.contracts.ids import (
     Version,
     WorkerInstanceId,
 )
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import PAGE_ROWS_MAX, TAGS_MAX
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
@@ -51,6 +52,8 @@ class HandlerDeclaration(Value):
     """The schema of a call with arguments by name, if ``input_schema`` describes only the first of them."""
     computes_quota_key: bool = False
     """Whether the handler has a function that computes the quota key from its input."""
+    input_binding: InputBinding | None = None
+    """How a plain input fills the handler's parameters."""
 
 
 class DeclarationPublished(Value):

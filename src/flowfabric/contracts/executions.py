@@ -36,6 +36,7 @@ from flowfabric.contracts.ids import (
     Text,
     TimestampMs,
 )
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.journal import CachedEntries, FailedStep, JournalEntry, NewSleep
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
@@ -157,6 +158,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The lease of ``submitted_by``, with which a worker's token may submit a detached child in a batch."""
     may_be_awaited: bool = False
     """Whether retention keeps the execution that the submission gets until ``submitted_by`` has ended."""
+    input_binding: InputBinding | None = None
+    """The parameters for which the submitter has checked the input. By default, the declared ones."""
 
     @property
     def overlaps(self) -> bool:
@@ -489,6 +492,8 @@ class ReplayExecutionArgs(Command[ReplayExecutionResult]):
     """Whether ``lock`` was derived from the new input, so that a further input needs a new lock."""
     handler_lock: Name | None = None
     """The handler's lock for the new input, if the caller can compute it. Otherwise a worker does."""
+    input_binding: InputBinding | None = None
+    """The parameters for which the caller has checked the new input, if it has the handler."""
 
     def validate(self) -> None:
         """Reject a lock or a quota key without an input."""

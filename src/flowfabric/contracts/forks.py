@@ -7,6 +7,7 @@ from typing import Final
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.executions import Payload, require_input_for
 from flowfabric.contracts.ids import ExecutionId, Name, OptionalName, Text
+from flowfabric.contracts.inputs import InputBinding
 
 FORKED_FROM_TAG: Final = "flowfabric.forked_from"
 """The tag that holds the id of the execution from which a fork was copied."""
@@ -43,6 +44,8 @@ class ForkExecutionArgs(Command[ExecutionForked]):
     """Whether ``lock`` was derived from the new input, so that a further input needs a new lock."""
     handler_lock: Name | None = None
     """The handler's lock for the new input, if the caller can compute it. Otherwise a worker does."""
+    input_binding: InputBinding | None = None
+    """The parameters for which the caller has checked the new input, if it has the handler."""
 
     def validate(self) -> None:
         """Reject a lock or a quota key without an input."""

@@ -31,6 +31,7 @@ from flowfabric.contracts.ids import (
     WorkerId,
     WorkerInstanceId,
 )
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.journal import FORMAT_4, JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
@@ -360,6 +361,8 @@ class ClaimedWork(Value):
     """Whether the journal may go on under another lock than ``journal_lock``, if that one has no state."""
     is_masked: bool = False
     """Whether a server has masked secrets in this data. It never does so for a worker."""
+    input_binding: InputBinding | None = None
+    """The parameters for which the input was accepted. None if an earlier release accepted it."""
 
     @property
     def idempotency_key(self) -> str:

@@ -7,6 +7,7 @@ import msgspec
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.rollback import RollbackInfo
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import RunningStep
@@ -52,6 +53,8 @@ class RunView(Value):
     """The execution whose overlap policy ``cancel`` has cancelled this one."""
     needed_lock: str | None = None
     """The lock without which the execution cannot run, until it has ended."""
+    input_binding: InputBinding | None = None
+    """The parameters for which the input was accepted. None if an earlier release accepted it."""
 
 
 class ReadRunArgs(Command[RunView]):

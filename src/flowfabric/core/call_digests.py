@@ -80,6 +80,15 @@ def call_digests(payload: bytes, encoding: str | None, names: ArgumentNames | No
         return ()
 
 
+def named_digests(payload: bytes) -> tuple[bytes, ...]:
+    """Return the digests of an object that names the arguments of a handler that also takes a single value.
+
+    The first is that of the bound call. The second is the object's own, which it had before a deployment gave
+    the further parameters defaults.
+    """
+    return call_digests(payload, ARGUMENTS, None) + call_digests(payload, "json", None)
+
+
 def submitted_digests(args: CreateExecutionArgs) -> tuple[bytes, ...]:
     """Return the ``call_digests`` of a submission, with the names that its submitter knows."""
     if args.call_digests:

@@ -162,6 +162,26 @@ def misspelt_field(schema: str, payload: bytes | None) -> str | None:
     return None
 
 
+@lru_cache(256)
+def field_names(schema: str) -> frozenset[str]:
+    """Return the names and aliases of the fields that a schema's classes read, or none if any may be read."""
+    names: set[str] = set()
+    try:
+        comparison = _Comparison(_parsed(schema))
+        top = comparison.resolved(comparison.root)
+        for part in map(comparison.resolved, top.get("anyOf", [top])):
+            is_open = any(part.get(keyword, False) is not False for keyword in _OPEN_KEYWORDS)
+            is_mapping = part.get("type", "object") == "object" and "properties" not in part
+            if LISTS_ARGUMENTS not in part and (
+                is_open or is_mapping or UNCHECKED in {*part, *comparison.root}
+            ):
+                return frozenset()
+            names.update(part.get("properties", ()), part.get(ALIASES, {}).values())
+    except (ValueError, TypeError, AttributeError, LookupError, RecursionError, _OutOfSteps):
+        return frozenset()
+    return frozenset(names)
+
+
 def max_items(schema: str) -> int | None:
     """Return the greatest length that a schema states for an array, or None if it states none."""
     try:

@@ -16,6 +16,7 @@ from flowfabric.codec import Undecodable, decode_value, encode_message, require_
 from flowfabric.codec.schemas import declared_schemas
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.ids import Name
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.overlap import OverlapPolicy, with_size_at_most
 from flowfabric.contracts.policy import (
@@ -209,7 +210,9 @@ class Handler(Generic[P, R]):
             """
             return BoundCall(self, args, kwargs)
 
-    def quota_key_of(self, payload: bytes, encoding: str, *, has_begun: bool = False) -> str | None:
+    def quota_key_of(
+        self, payload: bytes, encoding: str, binding: InputBinding | None = None, *, has_begun: bool = False
+    ) -> str | None:
         """Return the quota key for an encoded input. The key function receives the decoded arguments.
 
         Raises:
@@ -219,7 +222,7 @@ class Handler(Generic[P, R]):
         is_omitted = payload == b"null" and parameters.single is not None and not parameters.required
         if function is None or (function.takes_first and is_omitted):
             return None
-        return function.key_of(payload, encoding, has_begun=has_begun)
+        return function.key_of(payload, encoding, binding, has_begun=has_begun)
 
     def require_fit_for(self, overlap: OverlapPolicy | None) -> None:
         """Raise ``InvalidInput`` if the policy is a batch, but the handler does not take one list."""
@@ -236,14 +239,21 @@ class Handler(Generic[P, R]):
             rule_is="condition",
         )
 
-    def lock_of(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> str | None:
+    def lock_of(
+        self,
+        payload: bytes,
+        encoding: str | None,
+        binding: InputBinding | None = None,
+        *,
+        has_begun: bool = False,
+    ) -> str | None:
         """Return the name of the lock for an encoded input, or None if it needs no lock.
 
         Raises:
             InvalidInput: the lock function did not return a valid name or None.
         """
         return (
-            lock_name(self.lock.key_of(payload, encoding, has_begun=has_begun))
+            lock_name(self.lock.key_of(payload, encoding, binding, has_begun=has_begun))
             if isinstance(self.lock, KeyFunction)
             else self.lock
         )

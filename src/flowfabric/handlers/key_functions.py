@@ -8,6 +8,7 @@ from uuid import UUID
 from flowfabric.codec import decode_value
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.ids import Name
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
@@ -94,14 +95,21 @@ class KeyFunction:
             return name == next(iter(self._parameters.named))
         return name in self._by_position or self._names is None or name in self._names
 
-    def key_of(self, payload: bytes, encoding: str | None, *, has_begun: bool = False) -> str | None:
+    def key_of(
+        self,
+        payload: bytes,
+        encoding: str | None,
+        binding: InputBinding | None = None,
+        *,
+        has_begun: bool = False,
+    ) -> str | None:
         """Call the function with the arguments that the handler will get, including defaults.
 
         Raises:
             InvalidInput: the function did not return a str, an int, a UUID or None, or it would get the
                 value of a default factory.
         """
-        given = self._parameters.decode(payload, encoding, has_begun=has_begun)
+        given = self._parameters.decode(payload, encoding, binding, has_begun=has_begun)
         values = self._parameters.with_defaults(given)
         for name in self._parameters.computed_defaults(given) if self._parameters.fields else ():
             if self._gets(name):
@@ -124,14 +132,20 @@ class KeyFunction:
 
 
 def submitted_lock(
-    given: object, parameters: Parameters | None, value: Any, payload: bytes, encoding: str
+    given: object,
+    parameters: Parameters | None,
+    value: Any,
+    payload: bytes,
+    encoding: str,
+    *,
+    binding: InputBinding | None = None,
 ) -> str | None:
     """Return the lock that ``lock=`` names. Without the handler's parameters, a function gets the input."""
     if not callable(given):
         return lock_name(given)
     if parameters is None:
         return lock_name(given(value))
-    return lock_name(KeyFunction("lock", given, parameters).key_of(payload, encoding))
+    return lock_name(KeyFunction("lock", given, parameters).key_of(payload, encoding, binding))
 
 
 def lock_name(key: object) -> str | None:

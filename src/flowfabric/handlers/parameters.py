@@ -1,8 +1,8 @@
 """A handler's parameters, and the conversion between its arguments and a stored input.
 
-An input has one of two forms. A *plain input* is one value: if the handler can be called with one positional
-argument, the value is that argument, and otherwise it is an object or an array of arguments. A bound call
-is stored as an object with the encoding ``json+arguments``, which always means arguments by name.
+An input has one of two forms. A *plain input* is one value, and its binding says which parameters it fills;
+see ``core.input_bindings``. A bound call is stored as an object with the encoding ``json+arguments``, which
+always means arguments by name.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 from flowfabric.codec import (
     BYTES,
@@ -38,6 +38,8 @@ from flowfabric.codec.constraints import Constraints, Converter
 from flowfabric.codec.json_form import fields_of
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import signature_of
+from flowfabric.contracts.inputs import InputBinding
+from flowfabric.core.input_bindings import NO_INPUT, Input, Signature, new_binding
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.handlers.fields import Field, field_of, merged
 from flowfabric.handlers.signatures import (
@@ -51,9 +53,6 @@ from flowfabric.handlers.signatures import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Sequence
-
-_NO_INPUT: Final = (b"null", b"", b"{}")
-"""The payloads that mean "no arguments"."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -69,6 +68,7 @@ class Parameters:
         positional: the names of the parameters that can be given by position.
         required: the names of the parameters without a default.
         single: the parameter that takes a plain input, or None if a plain input lists the arguments.
+        binding: how a new plain input fills the parameters.
         others: the name of the ``**kwargs`` parameter, if there is one.
         is_empty: whether there are no parameters at all. Such a handler ignores a plain input.
         fields: the parameters whose default comes from a field specifier, such as ``Field(3)``.
@@ -116,6 +116,12 @@ class Parameters:
         self.required = [name for name in lacking if name not in self.fields]
         # A default inside `Annotated` does not count, because it never has: stored inputs keep their meaning.
         self.single = first[0] if first and lacking in ([], first) else None
+        self.binding = InputBinding(
+            positional=tuple(self.positional),
+            keyword_only=tuple(name for name in self.named if name not in self.positional),
+            lists_arguments=self.single is None and not self.is_empty,
+            is_optional=not self.required,
+        )
         for name in written:
             label = "the input" if name == self.single else f"the parameter {name!r}"
             require_type(self._types[name], f"{label} of handler {kind!r}")
@@ -208,6 +214,23 @@ class Parameters:
         except Undecodable:
             return ""
 
+    @cached_property
+    def signature(self) -> Signature:
+        """The binding and the schemas that the handler's declaration publishes."""
+        from flowfabric.codec.type_schemas import arguments_schema  # noqa: PLC0415 - for workers
+
+        if self.is_empty:
+            return Signature(self.binding, "", "")
+        schemas = {name: self.schema_of(name) for name in self.named}
+        listed = arguments_schema(
+            schemas,
+            positional=self.positional,
+            required=self.required,
+            others=None if self.others is None else self.schema_of(self.others),
+            aliases=self.aliases,
+        )
+        return Signature(self.binding, listed if self.single is None else schemas[self.single], listed)
+
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return a call's arguments by name.
 
@@ -250,7 +273,7 @@ class Parameters:
         if not self.is_plain(values):
             return self._checked(self.encode_by_name(values), ARGUMENTS)
         try:
-            return self.encode(next(iter(values.values()), None))
+            return self.encode(next(iter(values.values()), None), is_bound=True)
         except (Undecodable, Unencodable) as error:
             raise type(error)(f"argument {self.single!r}: {error}") from None
 
@@ -277,13 +300,17 @@ class Parameters:
             self.decode(payload, encoding)
         return payload, encoding
 
-    def encode(self, value: Any) -> tuple[bytes, str]:
+    def encode(self, value: Any, *, is_bound: bool = False) -> tuple[bytes, str]:
         """Encode a plain input, and return the bytes with their encoding.
+
+        With ``is_bound``, the value is known to be the first argument.
 
         Raises:
             Undecodable, Unencodable: the input does not fit the parameters, or cannot be stored.
         """
         if self.single is not None and (self.required or value is not None):
+            if type(value) is dict and not is_bound and self._names_arguments(value):
+                return self._checked(self.encode_by_name(self.bind((), value)), ARGUMENTS)
             expected = self._types[self.single]
             value = reusable(value, expected)
             if self.single not in self._constraints:
@@ -310,17 +337,33 @@ class Parameters:
                 return sent, encoding
         return payload, ARGUMENTS
 
+    def _names_arguments(self, value: dict[Any, Any]) -> bool:
+        known = value.keys() & self.named.keys() | value.keys() & self.aliases.keys()
+        if not known or (self.others is None and known != value.keys()):
+            return False  # Most inputs end here, without the cost of a schema.
+        try:
+            return new_binding(self.signature, Input(*encode_message(value))).lists_arguments
+        except Unencodable:
+            return False
+
     def _listed(self) -> str:
         return f"the parameters {', '.join(self.named)}" if self.named else "any parameter"
 
     def decode(
-        self, payload: bytes, encoding: str | None, *, has_begun: bool = False, is_constrained: bool = True
+        self,
+        payload: bytes,
+        encoding: str | None,
+        binding: InputBinding | None = None,
+        *,
+        has_begun: bool = False,
+        is_constrained: bool = True,
     ) -> dict[str, Any]:
         """Decode an input into arguments by name. Arguments that were omitted are left out.
 
         Args:
             payload: the encoded input.
             encoding: the payload's encoding.
+            binding: the parameters that a plain input fills. By default, it is read like a new input.
             has_begun: whether an earlier run has already accepted the input. If so, validators cannot reject
                 it, so that the execution is not stopped half-way.
             is_constrained: whether to apply the constraints and validators of the parameters themselves.
@@ -328,18 +371,22 @@ class Parameters:
         Raises:
             Undecodable: the input does not fit the parameters.
         """
+        binding = binding or self.binding
         if encoding != ARGUMENTS:
             require_decoded(payload, encoding)
-            if self.single is not None:
-                if payload == b"null" and not self.required:
-                    return {}
-                decode = decode_accepted if has_begun else decode_value
-                if self.single not in self._constraints or not is_constrained:
-                    return {self.single: decode(payload, encoding, self._types[self.single])}
-                value = decode(payload, encoding, self._form_of(self.single, decode, payload, encoding))
+            is_omitted = payload == b"null" and binding.is_optional
+            if binding.positional and not (binding.lists_arguments or is_omitted):
+                name, decode = binding.positional[0], decode_accepted if has_begun else decode_value
+                if name == self.single and name not in self._constraints:
+                    return {name: decode(payload, encoding, self._types[name])}
+                name = self.aliases.get(name, name)
+                self._require_names([name])
+                if not is_constrained or (constraints := self._constraints_of(name)) is None:
+                    return {name: decode(payload, encoding, self.type_of(name))}
+                value = decode(payload, encoding, self._form_of(name, decode, payload, encoding))
                 data = payload if encoding in (JSON, None) else None
-                return {self.single: self._constraints[self.single].apply(value, data, is_accepted=has_begun)}
-            if payload in _NO_INPUT:
+                return {name: constraints.apply(value, data, is_accepted=has_begun)}
+            if payload in NO_INPUT:
                 self._require_names(())
                 return {}
             if self.is_empty:
@@ -347,7 +394,7 @@ class Parameters:
                 return {}
             if encoding == BYTES and payload.lstrip()[:1] not in (b"{", b"["):
                 raise Undecodable(f"raw bytes do not fill {self._listed()}")
-        members = self._renamed(split_arguments(payload, self.positional))
+        members = self._renamed(split_arguments(payload, binding.positional))
         self._require_names(members)
         values = decode_arguments(
             payload,

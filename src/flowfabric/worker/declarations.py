@@ -8,7 +8,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
-from flowfabric.codec.type_schemas import arguments_schema, schema_of
+from flowfabric.codec.type_schemas import schema_of
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     HandlerDeclaration,
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
-    from flowfabric.handlers.parameters import Parameters
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -141,13 +140,13 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
     """Build the declaration that a worker publishes for a handler."""
     paragraph = inspect.cleandoc(underlying_function(handler.function).__doc__ or "").partition("\n\n")[0]
     result_schema = schema_of(handler.result_type, as_written=True)
-    parameters = handler.parameters
-    has_further_arguments = parameters.single and (len(parameters.named) > 1 or parameters.others)
+    signature = handler.parameters.signature
     return HandlerDeclaration(
         kind=handler.kind,
         version=handler.version or 1,
         description="".join(filter(str.isprintable, " ".join(paragraph.split())))[:TEXT_CHARS_MAX],
-        input_schema=_input_schema(handler.parameters),
+        input_schema=signature.input_schema,
+        input_binding=signature.binding,
         input_is_optional=not handler.parameters.required,
         result_schema=result_schema if len(result_schema) <= JSON_CHARS_MAX else "",
         lane_id=handler.lane,
@@ -156,26 +155,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         lock=handler.lock if isinstance(handler.lock, str) else None,
         overlap=handler.overlap,
         carried_tags=carried_tags,
-        arguments_schema=_arguments_schema(handler.parameters) if has_further_arguments else "",
+        arguments_schema="" if signature.binding.lists_arguments else signature.arguments_schema,
         computes_lock=not isinstance(handler.lock, (str, type(None))),
         computes_quota_key=handler.quota_key is not None,
-    )
-
-
-def _input_schema(parameters: Parameters) -> str:
-    """Return the JSON Schema of a handler's plain input."""
-    if parameters.is_empty:
-        return ""
-    if parameters.single is not None:
-        return parameters.schema_of(parameters.single)
-    return _arguments_schema(parameters)
-
-
-def _arguments_schema(parameters: Parameters) -> str:
-    return arguments_schema(
-        {name: parameters.schema_of(name) for name in parameters.named},
-        positional=parameters.positional,
-        required=parameters.required,
-        others=None if parameters.others is None else parameters.schema_of(parameters.others),
-        aliases=parameters.aliases,
     )

@@ -42,7 +42,7 @@ from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
-from flowfabric.worker.invocation import arguments_of, with_named_input
+from flowfabric.worker.invocation import arguments_of, with_current_binding
 from flowfabric.worker.rehearsal import READS
 from flowfabric.worker.runner import Runner
 from flowfabric.worker.slots import Slots
@@ -116,7 +116,9 @@ async def dry_run(
         )
     try:
         arguments_of(
-            handler, with_named_input(handler, claim), has_begun=bool(journal.entries or claim.retry_count)
+            handler,
+            with_current_binding(handler, claim),
+            has_begun=bool(journal.entries or claim.retry_count),
         )
     except Undecodable as error:
         return Finding(type_misfit(f"the input does not fit the handler's type: {error}"), held_back=True)

@@ -17,9 +17,8 @@ from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_val
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
-from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.contract import Rule, type_misfit
-from flowfabric.core.payload_marks import ARGUMENTS, embedded
+from flowfabric.core.input_bindings import Input, current_binding
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
@@ -35,6 +34,7 @@ from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.worker.failures import FINAL, category_of, describe, printable, printable_name
+from flowfabric.worker.format_4_inputs import with_named_input
 from flowfabric.worker.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
@@ -336,13 +336,13 @@ class Invocation:
         )
 
 
-def with_named_input(handler: Handler[..., Any], claim: ClaimedWork) -> ClaimedWork:
-    """Return a claim whose input lists its argument by name, if another parameter now takes a plain input."""
-    data, encoding = claim.input_payload, claim.payload_encoding
-    if claim.input_name in ("", handler.parameters.single) or coded_header(data, encoding):
-        return claim
+def with_current_binding(handler: Handler[..., Any], claim: ClaimedWork) -> ClaimedWork:
+    """Return a claim whose binding names the parameters of this worker's handler."""
+    if claim.input_binding is None:
+        return with_named_input(handler, claim)
+    given = Input(claim.input_payload, claim.payload_encoding, claim.input_name)
     return replace(
-        claim, input_payload=embedded({}, claim.input_name, data, encoding), payload_encoding=ARGUMENTS
+        claim, input_binding=current_binding(handler.parameters.signature, claim.input_binding, given)
     )
 
 
@@ -358,11 +358,15 @@ def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: b
         return {}
     if has_begun and claim.has_unchecked_input:
         # The earlier runs accepted another input, so validators may still reject this one.
-        parameters.decode(claim.input_payload, claim.payload_encoding)
+        parameters.decode(claim.input_payload, claim.payload_encoding, claim.input_binding)
     # The releases that began runs in earlier formats did not let a parameter's validators change its value.
     is_constrained = not has_begun or claim.journal_format >= FORMAT_4
     return parameters.decode(
-        claim.input_payload, claim.payload_encoding, has_begun=has_begun, is_constrained=is_constrained
+        claim.input_payload,
+        claim.payload_encoding,
+        claim.input_binding,
+        has_begun=has_begun,
+        is_constrained=is_constrained,
     )
 
 

@@ -34,7 +34,9 @@ async def settle_keys(
     }
     command: Command[Any] | None = None
     try:
-        lock = claim.lock or handler.lock_of(claim.input_payload, claim.payload_encoding, has_begun=has_begun)
+        lock = claim.lock or handler.lock_of(
+            claim.input_payload, claim.payload_encoding, claim.input_binding, has_begun=has_begun
+        )
         # A rollback reads no state: its journal has a copy.
         if (
             claim.journal_lock not in (None, lock)
@@ -49,7 +51,10 @@ async def settle_keys(
             if handler.quota_key is not None:
                 key = (
                     handler.quota_key_of(
-                        claim.input_payload, claim.payload_encoding or "json", has_begun=has_begun
+                        claim.input_payload,
+                        claim.payload_encoding or "json",
+                        claim.input_binding,
+                        has_begun=has_begun,
                     )
                     or ""
                 )

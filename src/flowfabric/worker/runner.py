@@ -29,7 +29,7 @@ from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.final_rerun import FinalReruns
-from flowfabric.worker.invocation import Invocation, WorkerContext, with_named_input
+from flowfabric.worker.invocation import Invocation, WorkerContext, with_current_binding
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.keys import settle_keys
@@ -268,7 +268,8 @@ class Runner:
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
             return HeldBack(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
-        lease.claim = claim = with_named_input(handler, claim) if claim.input_name else claim
+        if claim.input_name or claim.input_binding != handler.parameters.binding:
+            lease.claim = claim = with_current_binding(handler, claim)
         needs_lock = claim.lock is None and (handler.lock is not None or claim.journal_lock is not None)
         needs_keys = needs_lock or claim.stale_quota_key is not None
         if needs_keys and (outcome := await settle_keys(handler, leased)) is not None:

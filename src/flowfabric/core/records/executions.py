@@ -9,6 +9,7 @@ import msgspec
 
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.ids import quota_key_id_of
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
@@ -526,6 +527,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """A number that grows with each correction of the input, past the replay count; 0 before the first."""
     input_name: str = ""
     """The parameter that a plain input was given for, if it was given by name."""
+    input_binding: InputBinding | None = None
+    """The parameters for which the input was accepted. None if an earlier release accepted it."""
     has_computed_lock: bool = False
     """Whether the submitter has derived the lock, or its absence, from the input."""
     trusts_journal: bool = False

@@ -19,7 +19,8 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
-from flowfabric.core.declared_inputs import require_fitting_input
+from flowfabric.core.declared_inputs import declared_signature, input_of, require_fitting_input
+from flowfabric.core.input_bindings import corrected_binding, fill_alike
 from flowfabric.core.policies import merge_policies
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
@@ -57,6 +58,7 @@ def submission_of(execution: Execution, data: bytes) -> CreateExecutionArgs:
         input_payload=data,
         payload_encoding=execution.payload_encoding,
         input_name=execution.input_name,
+        input_binding=execution.input_binding,
         priority=execution.priority,
         creator_identity=execution.creator_identity,
         tags=execution.tags,
@@ -83,10 +85,14 @@ def corrected_submission(
         submission_of(execution, args.input_payload),
         payload_encoding=args.payload_encoding,
         input_name=args.input_name,
+        input_binding=args.input_binding,
     )
     declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
-    if declarations:
-        require_fitting_input(declarations, submission)
+    if args.input_binding is None and execution.input_binding is not None:
+        signatures = [declared_signature(declaration) for declaration in declarations]
+        kept = corrected_binding(signatures, execution.input_binding, input_of(submission))
+        submission = replace(submission, input_binding=kept)
+    submission = replace(submission, input_binding=require_fitting_input(declarations, submission))
     if args.quota_key and execution.quota_id is None:
         raise errors.InvalidInput(
             field="quota_key", value=args.quota_key, rule="only for a run with a quota", rule_is="condition"
@@ -123,7 +129,9 @@ def is_new_input(execution: Execution, submission: CreateExecutionArgs) -> bool:
         submission.payload_encoding,
         submission.input_name,
     )
-    return given != (execution.input_sha256, execution.payload_encoding, execution.input_name)
+    if given != (execution.input_sha256, execution.payload_encoding, execution.input_name):
+        return True
+    return not fill_alike(execution.input_binding, submission.input_binding, input_of(submission))
 
 
 def next_revision(execution: Execution) -> int:
@@ -191,6 +199,7 @@ def apply_submission(
     if is_new_input(execution, submission):
         execution.input_revision = next_revision(execution)
     set_input(work, execution, submission.input_payload, submission.payload_encoding, submission.input_name)
+    execution.input_binding = submission.input_binding
     execution.quota_key, execution.owes_admission = submission.quota_key or "", False
     execution.has_stale_quota_key = computes_quota_key and execution.quota_id is not None
     execution.has_computed_lock = submission.has_computed_lock

@@ -26,9 +26,10 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.contracts.overlap import with_size_at_most
-from flowfabric.core.call_digests import call_digests, declared_names, submitted_digests
+from flowfabric.core.call_digests import call_digests, declared_names, named_digests, submitted_digests
 from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.declared_inputs import require_fitting_input
+from flowfabric.core.declared_inputs import declared_binding, input_of, require_fitting_input
+from flowfabric.core.input_bindings import UNBOUND
 from flowfabric.core.payload_schemas import max_items
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
@@ -79,7 +80,7 @@ def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[Han
 def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
     """Fill in a submission's lane, priority, policy, lock and overlap from the newest declaration.
 
-    The submission's input is validated too.
+    The submission's input is validated too, and bound to the declared parameters.
 
     Raises:
         InvalidInput: no current declaration accepts the input.
@@ -87,10 +88,11 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     if not (parts := args.declared_parts):
         return args
     work.require_namespace(args.namespace)
-    if not (declarations := declarations_in_force(work, args.namespace, args.execution_kind)):
-        return args
+    declarations = declarations_in_force(work, args.namespace, args.execution_kind)
     if DeclaredPart.INPUT in parts:
-        require_fitting_input(declarations, args)
+        args = replace(args, input_binding=require_fitting_input(declarations, args))
+    if not declarations:
+        return args
     newest = declarations[0]
     args = with_declared_lock(args, newest)
     return replace(
@@ -113,6 +115,14 @@ def with_declared_lock(args: CreateExecutionArgs, declaration: HandlerDeclaratio
     return replace(args, overlap=overlap or declaration.overlap, carried_tags=carried_tags)
 
 
+def with_binding(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
+    """Bind a submission's input to the declared parameters if it is unbound, without refusing any input."""
+    if args.input_binding != UNBOUND:
+        return args
+    declarations = declarations_in_force(work, args.namespace, args.execution_kind)
+    return replace(args, input_binding=declared_binding(declarations, input_of(args)))
+
+
 def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     """Return the digests of a submission's arguments; see ``core.call_digests``.
 
@@ -125,6 +135,9 @@ def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     if args.positional_names is None and args.declared_parts:
         declarations = declarations_in_force(work, args.namespace, args.execution_kind)
         names = [declared_names(declaration.input_schema) for declaration in declarations]
+        is_plain_object = encoding == "json" and payload.lstrip()[:1] == b"{" and not any(names)
+        if is_plain_object and declared_binding(declarations, input_of(args)).lists_arguments:
+            return named_digests(payload)
         if names and names.count(names[0]) == len(names):
             return call_digests(payload, encoding, names[0])
     return submitted_digests(args)

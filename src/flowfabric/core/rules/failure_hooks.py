@@ -14,12 +14,13 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.core.coded_payloads import Parts, coded_header, wrap_parts
+from flowfabric.core.input_bindings import UNBOUND
 from flowfabric.core.instants import shown_time
 from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.origins import seed_under
 from flowfabric.core.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
-from flowfabric.core.rules.declarations import declarations_key, with_declaration
+from flowfabric.core.rules.declarations import declarations_key, with_binding, with_declaration
 from flowfabric.core.rules.forks import TAGS_LEFT_OUT
 from flowfabric.core.rules.shared.failure_hooks import FAILED
 from flowfabric.core.rules.submissions import add_execution
@@ -63,12 +64,13 @@ def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> Non
         execution_kind=hook.kind,
         input_payload=data,
         payload_encoding=encoding,
+        input_binding=UNBOUND,
         priority=0,
         creator_identity="on_failure",
         tags={key: value for key, value in execution.tags.items() if key not in TAGS_LEFT_OUT},
         declared_parts=(DeclaredPart.LANE, DeclaredPart.PRIORITY, DeclaredPart.POLICY),
     )
-    declared, created = with_declaration(work, bare), None
+    declared, created = with_declaration(work, with_binding(work, bare)), None
     # A missing budget or quota must not lose the hook. Its first claim adopts the handler's policy instead.
     with suppress(errors.BudgetNotFound, errors.QuotaPolicyNotFound):
         created = add_execution(work, declared)

@@ -211,6 +211,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         created_at=execution.created_at,
         running_steps=execution.running_steps,
         input_name=execution.input_name,
+        input_binding=execution.input_binding,
         superseded_by=successor_of(execution),
         needed_lock=None if execution.lock is None or is_terminal(execution) else execution.lock.name,
     )

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
@@ -27,6 +28,8 @@ from flowfabric.core.commands import (
     ClaimCandidateResult,
     QueueByFormatArgs,
 )
+from flowfabric.core.declared_inputs import declared_binding
+from flowfabric.core.input_bindings import UNBOUND, Input
 from flowfabric.core.journal_formats import ALL_FORMATS, can_read, format_to_begin, require_readable
 from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.core.policies import adopt_policy
@@ -42,6 +45,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import admit, closed_budget_ids, open_approvals
+from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.flows.graph import refuse_cancelled_flow
 from flowfabric.core.rules.journal import journal_resumption
 from flowfabric.core.rules.lanes import refuse_claim_in_lane
@@ -188,7 +192,19 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
     assert payload is not None
     if not args.reads_coded and coded_header(payload.data, execution.payload_encoding):
         raise errors.CapabilityMismatch(execution_id=args.execution_id, encoding=execution.payload_encoding)
+    is_unbound = args.reads_arguments and execution.input_binding == UNBOUND
+    execution.input_binding = (
+        _first_binding(work, execution, payload) if is_unbound else execution.input_binding
+    )
     return CandidateClaimed(work=claimed_work(work, execution, payload, resumed=resumed))
+
+
+def _first_binding(work: Work, execution: Execution, payload: Payload) -> InputBinding:
+    """Bind an input that was accepted before its kind was published, which a worker does before it claims."""
+    declarations = declarations_in_force(work, execution.namespace, execution.execution_kind)
+    return declared_binding(
+        declarations, Input(payload.data, execution.payload_encoding, execution.input_name)
+    )
 
 
 def _require_able(execution: Execution, args: ClaimCandidateArgs) -> None:
@@ -448,6 +464,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         execution_kind=execution.execution_kind,
         input_payload=payload.data,
         payload_encoding=execution.payload_encoding,
+        input_binding=execution.input_binding,
         tags=execution.tags,
         policy=execution.policy,
         version=execution.version,

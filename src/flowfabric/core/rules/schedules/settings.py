@@ -22,11 +22,12 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.cron import time_after
+from flowfabric.core.input_bindings import UNBOUND
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_order, schedule_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
-from flowfabric.core.rules.declarations import with_declaration
+from flowfabric.core.rules.declarations import with_binding, with_declaration
 from flowfabric.core.rules.schedules.manage import (
     CHANGED,
     UNCHANGED,
@@ -72,6 +73,7 @@ def create_schedule(work: Work, args: CreateScheduleArgs) -> ScheduleUpdated:
     if existing is not None and not existing.ended:
         if not _is_repeated(work, existing, values, args, args.submission):
             raise _conflict(existing)
+        _rebind(work, existing, args)
         return UNCHANGED
     if args.existing_only:
         raise creation_denied("schedule", args.name)
@@ -133,6 +135,7 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     old = "" if schedule.ended else before.declared["when"]
     if not changed:
         schedule.settings = after
+        _rebind(work, schedule, args)
     elif template is None:
         stop(work, schedule, "the handler no longer had a schedule")
         schedule.settings, schedule.ended, schedule.ended_at = after, True, work.now
@@ -237,6 +240,7 @@ def _apply(
     old, timing = schedule.timing, _timing(settings.in_force)
     if timing != old:
         queue_all_due_times(work, schedule)
+    template = replace(template, submission=with_binding(work, template.submission))
     if work.read(ScheduleTemplate, schedule.identity) != template:
         work.add(template)
     if schedule.pause_reason is None and (schedule.ended or str(old) != str(timing)):
@@ -246,6 +250,16 @@ def _apply(
     schedule.execution_kind = template.submission.execution_kind
     schedule.lane_id = template.submission.lane_id
     tick(work, schedule)
+
+
+def _rebind(work: Work, schedule: Schedule, args: CreateScheduleArgs | DeclareScheduleArgs) -> None:
+    """Take a repeated definition's binding if its handler has none of the stored binding's parameters."""
+    if args.submission is None or args.existing_only:
+        return
+    template = template_of(work, schedule)
+    old, new = template.submission.input_binding, args.submission.input_binding
+    if old and new and old != new and set(old.names).isdisjoint(new.names):
+        work.edit(template).submission = replace(template.submission, input_binding=new)
 
 
 def _settings_of(schedule: Schedule) -> Settings:
@@ -301,6 +315,7 @@ def _template(
         overlap=None,
         carried_tags=(),
         submitted_by=None,
+        input_binding=submission.input_binding or UNBOUND,
     )
     return ScheduleTemplate(
         namespace=args.namespace,
@@ -362,7 +377,7 @@ def _is_same(stored: ScheduleTemplate, template: ScheduleTemplate) -> bool:
     old, new = stored.submission, template.submission
     if old.call_digests and old.call_digests == new.call_digests:
         new = replace(new, input_payload=old.input_payload, payload_encoding=old.payload_encoding)
-    new = replace(new, call_digests=old.call_digests)
+    new = replace(new, call_digests=old.call_digests, input_binding=old.input_binding)
     return _comparable(stored) == _comparable(replace(template, submission=new))
 
 

@@ -44,7 +44,12 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
-from flowfabric.core.rules.declarations import as_scheduled, declarations_in_force, with_declaration
+from flowfabric.core.rules.declarations import (
+    as_scheduled,
+    declarations_in_force,
+    with_binding,
+    with_declaration,
+)
 from flowfabric.core.rules.executions.cancel import cancel
 from flowfabric.core.rules.schedules.served import is_served, mark_served
 from flowfabric.core.rules.shared.scheduled_runs import (
@@ -301,7 +306,9 @@ def submit_run(
         return submit_run(
             work, schedule, at, _execution_id(schedule, 0, f"{run.execution_id}/{work.envelope.random}")
         )
-    submission = template.submission
+    if (submission := with_binding(work, template.submission)) != template.submission:
+        template = work.edit(template)
+        template.submission = submission
     declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
     if declarations and template.inherited:
         submission = given_submission(template)
