@@ -415,6 +415,7 @@ def _debounce(work: Work, execution: Execution, use: OverlapUse, args: CreateExe
         return False
     execution = work.edit(execution)
     set_input(work, execution, args.input_payload, args.payload_encoding, args.input_name)
+    execution.input_binding = args.input_binding
     _keep_limits(execution, args)
     execution.overlap = replace(
         merged, not_before=start, input_order=submission_order(work.now, args.execution_id)
