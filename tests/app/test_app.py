@@ -367,6 +367,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
         "submitter_fence",
         "origin",
         "input_digest",
+        "reduced_digest",
         "deadline_ms",
         "may_be_awaited",
     }

@@ -41,6 +41,7 @@ from flowfabric.handlers import (
     require_handler,
 )
 from flowfabric.handlers.carried import CarriedVariables
+from flowfabric.handlers.default_fields import without_default_fields
 from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.handlers.set_order import with_input_digest, with_sorted_sets
@@ -261,7 +262,7 @@ class Submissions:
                     positional_names=positional_names_of(registered, value),
                     inherited_fields=inherited,
                 )
-                command = _with_call_digests(command, value)
+                command = _with_call_digests(command, value, checked_by)
             if lock is not None:
                 command = replace(command, lock=lock, is_handler_lock=is_handler_lock)
             if type(value) is BoundCall or has_computed_lock:
@@ -526,11 +527,18 @@ def lock_for(
     return submitted_lock(given, None if handler is None else handler.parameters, value, payload, encoding)
 
 
-def _with_call_digests(command: CreateExecutionArgs, value: Any) -> CreateExecutionArgs:
+def _with_call_digests(
+    command: CreateExecutionArgs, value: Any, handler: Handler[..., Any] | None
+) -> CreateExecutionArgs:
     """Add the digests that the engine cannot compute, because they depend on the input's Python types."""
-    ordered = with_sorted_sets(value, command.input_payload, command.payload_encoding or "json")
-    if type(value) is dict and command.payload_encoding == ARGUMENTS and command.positional_names is None:
-        return replace(command, call_digests=named_digests(ordered or command.input_payload))
+    payload, encoding = command.input_payload, command.payload_encoding or "json"
+    if reduced := without_default_fields(handler.parameters if handler else None, value, payload, encoding):
+        reduced = with_sorted_sets(value, reduced, encoding) or reduced
+        digests = submitted_digests(replace(command, input_payload=reduced))
+        command = replace(command, reduced_digest=digests[0] if digests else b"")
+    ordered = with_sorted_sets(value, payload, encoding)
+    if type(value) is dict and encoding == ARGUMENTS and command.positional_names is None:
+        return replace(command, call_digests=named_digests(ordered or payload))
     if ordered is None:
         return command
     return replace(command, call_digests=submitted_digests(replace(command, input_payload=ordered)))

@@ -160,6 +160,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """Whether retention keeps the execution that the submission gets until ``submitted_by`` has ended."""
     input_binding: InputBinding | None = None
     """The parameters for which the submitter has checked the input. By default, the declared ones."""
+    reduced_digest: Annotated[bytes, Meta(max_length=256)] = b""
+    """The digest of the arguments without the fields that have their class's default, if there are any."""
 
     @property
     def overlaps(self) -> bool:

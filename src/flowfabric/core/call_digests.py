@@ -3,6 +3,9 @@
 A digest is taken of the plain input that a submitter without the handler would send, with sorted members and
 without whitespace. Such a submitter therefore arrives at the same digest without knowing the signature.
 Numbers are compared as they are written, so ``1`` and ``1.0`` differ. Defaults are never filled in.
+
+A class writes all its fields, so a Python submitter adds a *reduced digest*, without the fields that have
+their default. It stays the same when the class gains an optional field.
 """
 
 from __future__ import annotations
@@ -97,13 +100,18 @@ def submitted_digests(args: CreateExecutionArgs) -> tuple[bytes, ...]:
     return call_digests(args.input_payload, args.payload_encoding, names)
 
 
+def with_reduced(digests: tuple[bytes, ...], reduced: bytes) -> tuple[bytes, ...]:
+    """Add a submission's reduced digest, if it has one, as the third of its digests."""
+    return (digests[0], digests[-1], reduced) if digests and reduced else digests
+
+
 def is_same_call(first: Sequence[bytes], second: Sequence[bytes]) -> bool:
     """Return whether two results of ``call_digests`` stand for equal arguments.
 
     Two arrays that were derived from names prove nothing, because a deployment may have reordered the
     parameters.
     """
-    return bool(first and second) and (first[0] in second or second[0] in first)
+    return any(one in second for one in first[::2]) or any(one in first for one in second[::2])
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -271,8 +271,9 @@ class Codecs:
                 given = replace(given, submission=await self._with_digests(given.submission))
         elif type(command) is CreateExecutionArgs and given.idempotency_key:
             given = await self._with_digests(given)
-        if self.hides and type(command) is CreateExecutionArgs and given.input_digest:
-            given = replace(given, input_digest=await self.digest(given.input_digest))
+        if self.hides and type(command) is CreateExecutionArgs:
+            plain = {name: getattr(given, name) for name in ("input_digest", "reduced_digest")}
+            given = replace(given, **{name: await self.digest(one) for name, one in plain.items() if one})
         if (field := _LISTED.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(given, field)])
             given = replace(given, **{field: listed})

@@ -54,6 +54,8 @@ class Flow(Record):
     """The same digest with the members' arguments in place of their inputs' bytes. Empty before format 4."""
     given_sha256: bytes = b""
     """``calls_sha256`` without the options that handlers supply, if the flow has an idempotency key."""
+    reduced_sha256: bytes = b""
+    """``given_sha256`` with the members' reduced digests, if any member has one."""
     sealed_at: int | None = None
     """The time at which the flow was sealed. A sealed flow accepts no more members or edges."""
     tags: dict[str, str] = {}

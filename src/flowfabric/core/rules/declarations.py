@@ -26,7 +26,13 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.contracts.overlap import with_size_at_most
-from flowfabric.core.call_digests import call_digests, declared_names, named_digests, submitted_digests
+from flowfabric.core.call_digests import (
+    call_digests,
+    declared_names,
+    named_digests,
+    submitted_digests,
+    with_reduced,
+)
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.declared_inputs import declared_binding, input_of, require_fitting_input
 from flowfabric.core.input_bindings import UNBOUND
@@ -129,6 +135,10 @@ def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     If the submitter lacks the handler, the parameter names come from the declarations, provided that all
     agree on them.
     """
+    return with_reduced(_whole_digests(work, args), args.reduced_digest)
+
+
+def _whole_digests(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
     payload, encoding = args.input_payload, args.payload_encoding
     if args.call_digests or coded_header(payload, encoding) is not None:
         return args.call_digests

@@ -141,6 +141,8 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         ) and not (
             flow.calls_sha256 == _calls_digest(work, args)
             or flow.given_sha256 == _calls_digest(work, args, is_as_given=True)
+            or _calls_digest(work, args, is_as_given=True, is_reduced=True)
+            in (flow.given_sha256, flow.reduced_sha256)
         ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
@@ -168,6 +170,8 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     flow.calls_sha256 = _calls_digest(work, args)
     if is_keyed(flow):
         flow.given_sha256 = _calls_digest(work, args, is_as_given=True)
+        if any(submission.reduced_digest for submission in args.executions):
+            flow.reduced_sha256 = _calls_digest(work, args, is_as_given=True, is_reduced=True)
     if flow.graph is None:
         add_edges(
             work, AddEdgesArgs(flow_id=args.flow_id, edges=args.edges, groups=args.groups, seal=args.seal)
@@ -190,10 +194,13 @@ def check_flow(work: Work, args: CheckFlowArgs) -> SubmitFlowResult:
     return outcome
 
 
-def _calls_digest(work: Work, args: SubmitFlowArgs, *, is_as_given: bool = False) -> bytes:
+def _calls_digest(
+    work: Work, args: SubmitFlowArgs, *, is_as_given: bool = False, is_reduced: bool = False
+) -> bytes:
     """Return a digest of a flow that is the same whether its members were given by handler or by name.
 
-    With ``is_as_given``, it leaves out the options that the members' handlers supply.
+    With ``is_as_given``, it leaves out the options that the members' handlers supply, and with
+    ``is_reduced`` the fields that have their default.
     """
     members, inputs = [], []
     for submission in args.executions:
@@ -202,7 +209,8 @@ def _calls_digest(work: Work, args: SubmitFlowArgs, *, is_as_given: bool = False
         )
         calls = call_digests_of(work, submission)
         members.append(msgspec.structs.replace(member, payload_encoding="call") if calls else member)
-        inputs.append(calls[0] if calls else _input_digest(submission))
+        whole = calls[0] if calls else _input_digest(submission)
+        inputs.append((is_reduced and submission.reduced_digest) or whole)
     return submission_digest(msgspec.structs.replace(args, executions=tuple(members)), inputs, "calls")
 
 

@@ -1,0 +1,132 @@
+"""Leaving fields with their default out of an input's digest, so that a class can gain optional fields."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from flowfabric.codec import Unencodable, encode_message
+from flowfabric.codec.json_form import (
+    field_keys,
+    fields_of,
+    is_pydantic,
+    split_array,
+    split_object,
+    write_json,
+)
+from flowfabric.codec.recorded import EMPTY_FACTORIES
+from flowfabric.codec.type_shapes import Form, Shape, shape_of
+from flowfabric.core.payload_marks import ARGUMENTS, without_marks
+from flowfabric.handlers import BoundCall
+
+if TYPE_CHECKING:
+    from flowfabric.handlers.parameters import Parameters
+
+_CLASS: Final = "\x00class"
+
+
+def without_default_fields(
+    parameters: Parameters | None, value: Any, payload: bytes, encoding: str
+) -> bytes | None:
+    """Return an input's JSON without the fields that have their default, or None if that changes nothing.
+
+    Only fixed defaults and empty collections count: no factory is called.
+    """
+    if encoding not in ("json", ARGUMENTS) or b"{" not in payload:
+        return None
+    if isinstance(value, BoundCall):
+        value = value.arguments if encoding == ARGUMENTS else next(iter(value.arguments.values()), None)
+    data = without_marks(payload, encoding).strip()
+    try:
+        if (
+            parameters is None
+            or fields_of(value) is not None
+            or (parameters.single and encoding != ARGUMENTS)
+        ):
+            kind = parameters.known_type_of(parameters.single) if parameters and parameters.single else Any
+            reduced = _reduced(value, data, shape_of(kind))
+        else:
+            names = value if isinstance(value, Mapping) else parameters.positional
+            values = value.values() if isinstance(value, Mapping) else value
+            shapes = [shape_of(parameters.known_type_of(name)) for name in names]
+            reduced = _with_parts(data, dict(zip(names, zip(values, shapes, strict=False), strict=False)))
+    except (ValueError, TypeError, NameError, RecursionError):
+        return None
+    return None if reduced == data else reduced
+
+
+def _reduced(value: Any, data: bytes, declared: Shape) -> bytes:
+    if b"{" not in data or data.startswith(b'"'):
+        return data
+    options = [member for member in declared.members if member.bare is not NoneType]
+    shape = options[0] if len(options) == 1 else shape_of(Any)
+    fields = fields_of(value)
+    if fields is not None and type(value) is not shape.origin:
+        # Where several classes may stand, they may differ only in a default such as `kind = "refund"`.
+        reduced = _reduced(value, data, shape_of(type(value)))
+        name = write_json(type(value).__name__)
+        return _object(split_object(reduced) | {_CLASS: name}) if data.startswith(b"{") else data
+    if shape.form is Form.RECORD:
+        if not data.startswith(b"{"):
+            return data
+        given, defaults = fields or (value if isinstance(value, Mapping) else {}), _defaults(shape.origin)
+        data = _object({key: text for key, text in split_object(data).items() if text != defaults.get(key)})
+        return _with_parts(data, {field.key: (given.get(field.name), field.shape) for field in shape.fields})
+    item = shape.arguments[-1] if shape.form in (Form.ARRAY, Form.MAPPING) else shape_of(Any)
+    pairs = (
+        value.items()
+        if isinstance(value, Mapping)
+        else enumerate(value if isinstance(value, Collection) else ())
+    )
+    return _with_parts(data, {str(key): (part, item) for key, part in pairs})
+
+
+def _with_parts(data: bytes, parts: Mapping[str, tuple[Any, Shape]]) -> bytes:
+    """Reduce the members of an object by name, or the items of an array in order."""
+    if data.startswith(b"["):
+        pairs = zip(split_array(data), parts.values(), strict=True)
+        return b"[%b]" % b",".join(_reduced(value, text, shape) for text, (value, shape) in pairs)
+    if b"{" not in data[1:]:
+        return data
+    members = split_object(data)
+    for key in members.keys() & parts.keys():
+        members[key] = _reduced(parts[key][0], members[key], parts[key][1])
+    return _object(members)
+
+
+def _object(members: Mapping[str, bytes]) -> bytes:
+    return b"{%b}" % b",".join(write_json(key) + b":" + text for key, text in members.items())
+
+
+@lru_cache(256)
+def _defaults(kind: Any) -> dict[str, bytes]:
+    """Return the JSON of a record class's defaults, by the fields' JSON keys."""
+    if is_pydantic(kind):
+        fields = {name: field for name, field in kind.model_fields.items() if not field.is_required()}
+    elif issubclass(kind, msgspec.Struct):
+        fields = {field.name: field for field in msgspec.structs.fields(kind)}
+    else:
+        listed = (
+            dataclasses.fields(kind)
+            if dataclasses.is_dataclass(kind)
+            else getattr(kind, "__attrs_attrs__", ())
+        )
+        fields = {field.name: field for field in listed}
+    keys, defaults = field_keys(kind) or {}, {}
+    missing = dataclasses.MISSING, msgspec.NODEFAULT, getattr(sys.modules.get("attr"), "NOTHING", ...)
+    for name, field in fields.items():
+        # An attrs field has its factory inside its default.
+        factory = getattr(field, "default_factory", getattr(field.default, "factory", None))
+        is_fixed = factory in (None, *missing) and not any(field.default is one for one in missing)
+        if is_fixed or factory in EMPTY_FACTORIES:
+            with suppress(Unencodable):
+                default = field.default if is_fixed else factory()  # type: ignore[misc]
+                defaults[keys[name]] = without_marks(*encode_message([default])).strip()[1:-1]
+    return defaults
