@@ -223,7 +223,7 @@ class TestRequestsThatAreSentAgain:
     async def test_many_commands_are_carried_out_once_each(self, client: httpx.AsyncClient) -> None:
         runs = (await client.post("/v1/runs/batch", json={"runs": [{"kind": "k"}] * 2})).json()["answers"]
         told = []
-        for priority in (7, 9):
+        for priority in (7, 7, 9):
             commands = [
                 {
                     "operation": "change_priority",
@@ -233,6 +233,7 @@ class TestRequestsThatAreSentAgain:
             ]
             told.append((await client.post("/v1/commands", json={"commands": commands}, headers=KEY)).json())
         assert told[0] == told[1]
+        assert [answer["status"] for answer in told[2]["answers"]] == [409, 409]
         for run in runs:
             body = {"execution_id": run["execution_id"]}
             info = await client.post("/v1/commands/read_execution_info", json=body)

@@ -58,10 +58,12 @@ async def test_a_repeated_request_id_gets_the_first_answer(client: httpx.AsyncCl
     await ask(client, "create_execution", **COMMAND)
     body = {"execution_id": ID, "new_priority": 7}
     first = await client.post("/v1/commands/change_priority", json=body, headers=headers)
-    again = await client.post(
+    again = await client.post("/v1/commands/change_priority", json=body, headers=headers)
+    other = await client.post(
         "/v1/commands/change_priority", json={**body, "new_priority": 9}, headers=headers
     )
     assert first.json() == again.json()
+    assert other.status_code == 409
     info = await ask(client, "read_execution_info", execution_id=ID)
     assert info.json()["priority"] == 7
 

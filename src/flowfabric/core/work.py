@@ -30,6 +30,13 @@ class Missing(Exception):
         self.keys = keys
 
 
+class ComparedRequestId(str):
+    """A request id with a digest of its request. It is a string so that it passes through any layer."""
+
+    __slots__ = ("digest",)
+    digest: bytes
+
+
 class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The request metadata that accompanies a command."""
 
@@ -43,6 +50,12 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The kind of store in use. Rules encode this value in the lease handles that they return to workers."""
     bulk_id: str = ""
     """The bulk action that sends the command, if any. Only the engine sets it."""
+    request_digest: bytes = b""
+    """The digest of a ``ComparedRequestId``. The id may be used again only with the same digest."""
+
+    def differs_from(self, digest: bytes) -> bool:
+        """Return whether the earlier request with this id, which had ``digest``, is known to be another."""
+        return bool(digest and self.request_digest and digest != self.request_digest)
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -6,6 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from flowfabric import errors
+from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.indexes import index_rows
 from flowfabric.core.records import Execution, Key, LastRequest, Payload, Record
@@ -28,6 +31,9 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
 
     The result is stored in the record at ``key``. If the same request id is sent again, that stored result is
     returned and the rule does not run.
+
+    Raises:
+        IdempotencyConflict: the request id was used for another request.
     """
     if key is None:
         return _decide(rule, command, work)
@@ -41,14 +47,25 @@ def apply_rule(rule: Rule, command: Command[Any], key: Key | None, work: Work) -
                 and earlier.operation == rule.name
                 and not _is_foreign(subject, work)
             ):
-                return rule.expand(work, command, rule.outcome_decoder.decode(earlier.outcome))
+                if not work.envelope.differs_from(earlier.digest):
+                    return rule.expand(work, command, rule.outcome_decoder.decode(earlier.outcome))
+                if not _compares_content(command):
+                    raise errors.IdempotencyConflict(idempotency_key=request_id)
     outcome = _decide(rule, command, work)
     if (subject := work.writes.get(key)) is not None:
         before = subject.last_request
         if before is not None and before.operation in NOT_IDEMPOTENT:
             subject.earlier_requests = _with_request(subject.earlier_requests, before)
-        subject.last_request = LastRequest(request_id, _encode_outcome(rule.compact(outcome)), rule.name)
+        subject.last_request = LastRequest(
+            request_id, _encode_outcome(rule.compact(outcome)), rule.name, work.envelope.request_digest
+        )
     return outcome
+
+
+def _compares_content(command: Command[Any]) -> bool:
+    """Return whether a command is a submission whose key recognises equal arguments in any spelling."""
+    is_keyed_run = isinstance(command, CreateExecutionArgs) and bool(command.idempotency_key)
+    return is_keyed_run or isinstance(command, SubmitFlowArgs)
 
 
 def _decide(rule: Rule, command: Command[Any], work: Work) -> Any:

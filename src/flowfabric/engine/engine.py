@@ -21,7 +21,7 @@ from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.registry import RULES
 from flowfabric.core.rules.submissions import NeedsOverlap
-from flowfabric.core.work import Envelope
+from flowfabric.core.work import ComparedRequestId, Envelope
 from flowfabric.engine.batch import Batcher
 from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims.planner import ClaimPlanner
@@ -325,7 +325,10 @@ class Engine(Subscribing, BaseEngine):
                 rule = f"at most {NAME_CHARS_MAX} printable characters"
                 raise errors.InvalidInput(field=field, value=ascii(name[:64]), rule=rule)
         return Envelope(
-            request_id=request_id or f"{self._request_prefix}-{next(self._request_numbers)}",
+            request_id=str(request_id)
+            if request_id
+            else f"{self._request_prefix}-{next(self._request_numbers)}",
+            request_digest=request_id.digest if type(request_id) is ComparedRequestId else b"",
             # Only None lifts the namespace restriction. An empty string is passed on and matches no
             # namespace.
             namespace=self.namespace if namespace is None else namespace,

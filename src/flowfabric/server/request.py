@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Awaitable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote
@@ -29,13 +28,16 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.schema import Form
 from flowfabric.contracts.streams import ReadFramesArgs, ReadSummaryArgs, TailFramesArgs
 from flowfabric.contracts.wire import from_wire, to_wire
+from flowfabric.core.call_digests import DIGEST_BYTES
 from flowfabric.core.registry import result_type_of
+from flowfabric.core.work import ComparedRequestId
 from flowfabric.server.auth import Role
 from flowfabric.server.masking import without_secrets
 from flowfabric.server.parameters import check_headers, check_query
 from flowfabric.server.password_fields import without_passwords
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import Problem, Refused, access_ended, refused, report
+from flowfabric.server.request_digests import request_digest
 from flowfabric.util.json_members import repeated_member, unknown_member
 from flowfabric.util.json_text import parse_exact, require_shallow
 
@@ -111,6 +113,8 @@ class ApiRequest:
         self.service = service
         self.principal = principal
         self._document: dict[str, Any] | None = None
+        self._body = b""
+        self._compared_id: ComparedRequestId | None = None
         self.headers: dict[bytes, bytes] = dict(reversed(list(http.scope["headers"])))
         self.request_id = self.headers.get(REQUEST_ID, b"").decode("latin-1") or None
         """The ``Idempotency-Key`` header, which makes the request safe to retry."""
@@ -192,14 +196,27 @@ class ApiRequest:
         outcome = await self.execute_internal(as_principal(self.principal, command))
         return outcome if self.principal.may(TOKEN_VIEWER_ROLES) else await self.masked(command, outcome)
 
-    def execute_internal(self, command: Command[R]) -> Awaitable[R]:
+    async def execute_internal(self, command: Command[R]) -> R:
         """Execute a command without restricting it to the caller's rights or masking secrets.
 
         The outcome must not be sent to the caller.
         """
-        return self.service.engine.execute(
-            command, request_id=self.request_id, namespace=self.namespace, actor=self.principal.name
+        if self.request_id and self._compared_id != self.request_id:
+            target = self.http.scope["path"], sorted(self.http.query_params.multi_items())
+            self._compared_id = await self.compared_id(self.request_id, target, self._body)
+        request_id = self.request_id and self._compared_id
+        return await self.service.engine.execute(
+            command, request_id=request_id, namespace=self.namespace, actor=self.principal.name
         )
+
+    async def compared_id(self, request_id: str, target: object, body: bytes) -> ComparedRequestId:
+        """Return a request id that the engine accepts again only for the same target and body."""
+        digest = request_digest(target, body, is_msgpack="msgpack" in self.content_type)
+        if (codecs := self.engine.codecs) is not None and codecs.hides:
+            digest = await codecs.digest(digest)  # A plain digest would confirm guesses of a hidden input.
+        compared = ComparedRequestId(request_id)
+        compared.digest = digest[:DIGEST_BYTES]
+        return compared
 
     async def masked(self, command: Command[R], outcome: R) -> R:
         """Return the outcome with its secrets masked, unless the caller's roles may see them."""
@@ -323,7 +340,8 @@ class ApiRequest:
             if size > self.route.body_bytes_max:
                 raise self._too_large()
             if not message.get("more_body"):
-                return b"".join(parts)
+                self._body, self._compared_id = b"".join(parts), None
+                return self._body
         raise refused(400, "the client disconnected before the request body was complete")
 
     def _too_large(self) -> Refused:

@@ -35,7 +35,7 @@ added at the end of ``_FREQUENT_FIELDS``.
 """
 
 
-class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LastRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """A request that changed a record, with its encoded outcome.
 
     If the same request is sent again, the engine returns this outcome instead of applying the request twice.
@@ -46,6 +46,8 @@ class LastRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The encoded outcome. It may contain a waitpoint token, so ``repr`` omits it."""
     operation: str = ""
     """The command's type name. Requests with the same id but different command types are distinct."""
+    digest: bytes = b""
+    """The envelope's ``request_digest``."""
 
     def __repr__(self) -> str:
         fields = f"request_id={self.request_id!r}, operation={self.operation!r}"

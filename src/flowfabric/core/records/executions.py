@@ -531,6 +531,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The parameters for which the input was accepted. None if an earlier release accepted it."""
     has_computed_lock: bool = False
     """Whether the submitter has derived the lock, or its absence, from the input."""
+    fork_request_digest: bytes = b""
+    """The ``request_digest`` of the request that created the execution as a fork."""
     trusts_journal: bool = False
     """Whether the latest replay, or the fork that created the execution, had ``trust_journal``."""
     trusted_revision: int = 0

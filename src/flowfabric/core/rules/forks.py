@@ -64,12 +64,15 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
     Raises:
         ExecutionNotFound: the original execution does not exist.
         Contention: the original was replayed during the copy.
+        IdempotencyConflict: the request id has created a fork with another input or other options.
         LaneClosed: the original's lane does not accept submissions.
         ReplayNotAllowed: see ``refuse_undone``, ``corrected_submission``, ``refuse_journal`` and
             ``_copy_mailbox``.
     """
     original = work.execution(args.request.execution_id)
     fork = work.read(Execution, args.fork_id)
+    if fork is not None and work.envelope.differs_from(fork.fork_request_digest):
+        raise errors.IdempotencyConflict(idempotency_key=work.envelope.request_id, execution_id=args.fork_id)
     if fork is not None and COPYING not in fork.blockers:
         return False
     entries = [entry for entry in work.read_all(JournalRecord, args.entries) if entry is not None]
@@ -163,7 +166,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     is_corrected = is_new_input(original, submission)
     fork.input_revision = next_revision(original) if is_corrected else original.input_revision
     fork.has_unchecked_input = is_corrected or original.has_unchecked_input
-    fork.trusts_journal = request.trust_journal
+    fork.trusts_journal, fork.fork_request_digest = request.trust_journal, work.envelope.request_digest
     fork.trusted_revision = fork.input_revision if request.trust_journal else original.trusted_revision
     is_stale = request.quota_key is None and (is_corrected or original.has_stale_quota_key)
     fork.has_stale_quota_key = is_stale and fork.quota_id is not None

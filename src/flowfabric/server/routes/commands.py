@@ -146,9 +146,16 @@ async def execute_commands(request: ApiRequest) -> Response:
 
     # Hash the request id, so that the derived id of each command has a bounded length.
     digest = request.request_id and hashlib.sha256(request.request_id.encode()).hexdigest()
-    ids = [
-        batch.commands[position].request_id or (digest and f"{digest}/{position}") for position in commands
-    ]
+    ids: list[str | None] = []
+    for position in commands:
+        entry = batch.commands[position]
+        if digest and not entry.request_id:
+            ids.append(
+                await request.compared_id(f"{digest}/{position}", entry.operation, bytes(entry.command))
+            )
+        else:
+            # A handler's call keeps its id in a re-run, and must get its first answer whatever it sends then.
+            ids.append(entry.request_id)
     work = request.engine.execute_many(
         list(commands.values()), request_ids=ids, namespace=request.namespace, actor=request.principal.name
     )

@@ -167,6 +167,13 @@ def action(
                 outcome = await dialog.act(reason)
             except (errors.FlowFabricError, Refused) as error:
                 status, problem = describe_error(request, error)
+                if (
+                    isinstance(error, errors.IdempotencyConflict)
+                    and error.details.get("idempotency_key") == request.request_id
+                ):
+                    # With a new id, the form that is shown next counts as a new one.
+                    request.request_id = None
+                    problem = "This form was already sent with other values. Send it again to apply these."
                 if dialog.form is not None and dialog.form.reject(error):
                     problem = "Correct the marked fields, and send the form again."
                 return render(request, dialog, status, problem)

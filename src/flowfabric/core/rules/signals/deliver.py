@@ -124,6 +124,8 @@ class Incoming(msgspec.Struct, frozen=True, kw_only=True):
     created_at: int | None = None
     dedup_ttl_ms: int | None = None
     """How long the idempotency key is kept. If None, the key is kept as long as the execution."""
+    request_digest: bytes = b""
+    """The envelope's ``request_digest``, if ``signal_id`` derives from the request id."""
     resume_delay_ms: int | None = None
     max_signals_per_execution: int | None = None
     signal_maxlen: int | None = None
@@ -321,6 +323,7 @@ def deliver_approval_signal(work: Work, args: DeliverApprovalSignalArgs) -> Deli
         token_of(keyring(work), execution.namespace, waitpoint, work.now)
     incoming = Incoming(
         signal_id=args.signal_id or minted_signal_id(args.execution_id, work.envelope.request_id),
+        request_digest=b"" if args.signal_id else work.envelope.request_digest,
         signal_name=args.signal_name,
         signal_category=APPROVAL_CATEGORY,
         source_type=APPROVAL_SOURCE,
@@ -406,6 +409,9 @@ def receive(
 def received_before(work: Work, execution_id: str, key_holder: str, incoming: Incoming) -> SignalId | None:
     """Return the id of an earlier signal with the same id or idempotency key, or None."""
     if recall(work, _id_dedup_scope(execution_id), incoming.signal_id) is not None:
+        earlier = work.read(Dedup, f"{_id_dedup_scope(execution_id)}/{incoming.signal_id}")
+        if earlier is not None and work.envelope.differs_from(earlier.digest):
+            raise errors.IdempotencyConflict(idempotency_key=work.envelope.request_id)
         return incoming.signal_id
     if not incoming.idempotency_key:
         return None
@@ -437,7 +443,14 @@ def _accept(
         effect = _evaluate_or_buffer(work, execution, waitpoint, _as_buffered(sequence, incoming))
     record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
     received_id = incoming.signal_id.encode()
-    remember(work, _id_dedup_scope(execution.execution_id), incoming.signal_id, received_id, None)
+    remember(
+        work,
+        _id_dedup_scope(execution.execution_id),
+        incoming.signal_id,
+        received_id,
+        None,
+        digest=incoming.request_digest,
+    )
     if incoming.idempotency_key:
         scope, digest = sender_dedup_scope(key_holder), _content_digest(incoming)
         remember(work, scope, incoming.idempotency_key, received_id, incoming.dedup_ttl_ms, digest=digest)

@@ -46,6 +46,7 @@ def answer_question(work: Work, args: AnswerQuestionArgs) -> DeliverSignalResult
     execution, by = work.execution(args.execution_id), args.by or work.envelope.actor
     incoming = Incoming(
         signal_id=minted_signal_id(args.execution_id, f"{work.envelope.request_id}/{by}"),
+        request_digest=work.envelope.request_digest,
         signal_name=args.name,
         signal_category=APPROVAL_CATEGORY,
         source_type=ANSWER_SOURCE,
