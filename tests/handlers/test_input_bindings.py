@@ -17,6 +17,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
 from tests.doors.interfaces import Interfaces
+from tests.server.ui.html_forms import open_form
 
 pytestmark = pytest.mark.slow
 
@@ -273,6 +274,51 @@ async def test_a_key_finds_arguments_by_name_after_a_default_is_added(before):
         for ff in (new, at.stranger):
             for key in ("object", "call"):
                 assert (await ff.submit("notify", NAMED, idempotency_key=key)).duplicate
+
+
+async def send_form(at, address, changes):
+    at.http.headers["Sec-Fetch-Site"] = "same-origin"
+    response = await (await open_form(at.http, address)).send(at.http, changes)
+    assert response.status_code == 303, response.text
+    await at.sim.advance(3_700)
+
+
+@pytest.mark.parametrize(
+    ("first", "fields", "value"),
+    [
+        ("to: str", {"input": "u7"}, "u7"),
+        ("to: dict", {"input": '{"to": 1}'}, {"to": 1}),
+        ("to: Notice", {"input.user": "u7"}, Notice("u7")),
+        ("to: int = 5", {}, 5),
+    ],
+)
+async def test_the_page_starts_a_run_with_optional_arguments(first, fields, value):
+    calls = []
+    async with deployed(app(f"{first}, channel: str = 'mail', dry_run: bool = True", calls)) as at:
+        await send_form(at, "/ui/start?kind=notify", fields)
+        await send_form(at, "/ui/start?kind=notify", fields | {"input.arguments.channel": "sms"})
+    assert calls == [{"to": value, "channel": channel, "dry_run": True} for channel in ("mail", "sms")]
+
+
+async def test_the_page_corrects_an_optional_argument_and_keeps_the_first():
+    calls = []
+    async with deployed(app("day: datetime, channel: str = 'mail'", calls)) as at:
+        address = f"/ui/executions/{quote((await at.ff.submit('notify', NOON)).execution_id)}/replay"
+        await at.sim.advance(3_700)
+        await send_form(at, address, {"reason": "r", "input.arguments.channel": "sms"})
+        await send_form(at, address, {"reason": "r", "input.channel": "fax"})
+    assert repr(calls) == repr([{"day": NOON, "channel": channel} for channel in ("mail", "sms", "fax")])
+
+
+async def test_the_page_corrects_arguments_by_name_after_a_default_is_added():
+    calls = []
+    async with deployed(app("user: dict, channel: str", calls)) as at:
+        run = await at.stranger.submit("notify", {"user": {}, "channel": "sms"})
+        await finish(at, app("user: dict, channel: str = 'mail'", calls))
+        await send_form(
+            at, f"/ui/executions/{quote(run.execution_id)}/replay", {"reason": "r", "input.channel": "fax"}
+        )
+    assert calls == [{"user": {}, "channel": channel} for channel in ("sms", "fax")]
 
 
 def test_a_bound_argument_never_names_arguments():

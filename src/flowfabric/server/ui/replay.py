@@ -12,9 +12,9 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.core.payload_schemas import LISTS_ARGUMENTS
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
+from flowfabric.server.ui.input_forms import ArgumentsForm
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Dialog, action
 
@@ -49,7 +49,7 @@ async def replay(request: PageRequest) -> Dialog:
     async def act(reason: str) -> FlashMessage:
         if seen not in (None, current):
             return FlashMessage(f"{kind} has already been replayed or has moved on. Nothing more was done.")
-        payload = _changed_input(request, form, run.input)
+        payload, encoding = _changed_input(request, form, run)
         is_trusted = request.form.get("journal") == "trust"
         if is_held and payload is None and not is_trusted:
             raise refused(400, "Change the input first. The run cannot continue with the stored one.")
@@ -60,7 +60,7 @@ async def replay(request: PageRequest) -> Dialog:
                 reason=reason,
                 generation=None if seen is None else run.generation,
                 input_payload=payload,
-                payload_encoding=None if payload is None else run.input_encoding,
+                payload_encoding=encoding,
                 input_name=run.input_name,
                 lock=request.form.get("lock", "").strip() or None,
                 trust_journal=is_trusted,
@@ -95,22 +95,21 @@ async def _input_form(request: PageRequest, run: RunView) -> PayloadForm | None:
     snapshot = await request.read(DescribeExecutionArgs(execution_id=run.execution_id))
     page = await request.read(ListDeclarationsArgs(namespace=snapshot.namespace, kind=run.execution_kind))
     declaration = next((info.declaration for info in page.declarations if info.is_current), None)
-    schema = "" if declaration is None else declaration.input_schema
-    if run.input_encoding == ARGUMENTS and f'"{LISTS_ARGUMENTS}"' not in schema:
-        # The schema describes one argument's value, but the input holds the arguments by name.
-        schema = ""
-    is_optional = declaration is None or declaration.input_is_optional
-    form = PayloadForm(request, "input", schema, current=run.input, is_optional=is_optional)
+    form = ArgumentsForm(request, declaration, run)
     return form if form.fields else None
 
 
-def _changed_input(request: PageRequest, form: PayloadForm | None, stored: bytes | None) -> bytes | None:
-    """Return the submitted input, or None if the form is unchanged or has no input fields."""
+def _changed_input(
+    request: PageRequest, form: PayloadForm | None, run: RunView
+) -> tuple[bytes | None, str | None]:
+    """Return the submitted input and its encoding, or two Nones if the form has no changed input field."""
     has_fields = any(name.partition(".")[0] == "input" for name in request.form)
     if form is None and has_fields:
         raise refused(400, "This input cannot be edited in a form.")
     # Browsers omit unticked boxes, so the dialog's own form may be changed although it sends no field.
     if form is None or not (has_fields or "seen" in request.form):
-        return None
-    payload, _ = form.read()
-    return None if payload == stored else payload
+        return None, None
+    payload, encoding = form.read()
+    if payload == run.input:
+        return None, None
+    return payload, encoding if encoding == ARGUMENTS else run.input_encoding

@@ -13,7 +13,7 @@ from flowfabric.contracts.executions import ExecutionCreated
 from flowfabric.core.indexes import DECLARATIONS
 from flowfabric.engine.operations.lists import namespaces_in
 from flowfabric.server.problems import refused
-from flowfabric.server.ui.forms import PayloadForm
+from flowfabric.server.ui.input_forms import ArgumentsForm
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Dialog, action
 
@@ -63,9 +63,7 @@ async def start(request: PageRequest) -> Dialog:
 def _start_dialog(
     request: PageRequest, namespace: str, kind: str, declaration: HandlerDeclaration | None
 ) -> Dialog:
-    schema = "" if declaration is None else declaration.input_schema
-    is_optional = declaration is None or declaration.input_is_optional
-    form = PayloadForm(request, "input", schema, is_optional=is_optional)
+    form = ArgumentsForm(request, declaration)
     context = {"namespace": namespace, "declaration": declaration, "target": request.here(ns=namespace)}
 
     async def act(_: str) -> Response:
