@@ -35,6 +35,7 @@ FILTER = {
 
 SHARED = {
     "--all": "print more detail",
+    "--arguments": "the input lists the arguments by name",
     "--as": "the person in whose name an answer or a signal is sent",
     "--because": "the operator's note",
     "--budget": "a budget of the new runs",

@@ -111,9 +111,13 @@ async def test_a_python_interface_refuses_only_the_options_that_have_a_reason(in
 @pytest.mark.parametrize(
     ("subject", "document", "other_fields"),
     [
-        ("run", RunDocument, {"kind", "input", "input_base64"}),
-        ("schedule", ScheduleDocument, {"kind", "input", "name", *ScheduleTiming.__struct_fields__}),
-        ("member", MemberDocument, {"kind", "input", "after"}),
+        ("run", RunDocument, {"kind", "input", "arguments", "input_base64"}),
+        (
+            "schedule",
+            ScheduleDocument,
+            {"kind", "input", "arguments", "name", *ScheduleTiming.__struct_fields__},
+        ),
+        ("member", MemberDocument, {"kind", "input", "arguments", "after"}),
     ],
 )
 def test_a_document_lacks_only_the_options_that_have_a_reason(subject, document, other_fields):

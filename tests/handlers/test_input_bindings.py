@@ -16,7 +16,7 @@ from flowfabric.codec import Encrypt
 from flowfabric.errors import InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
-from tests.doors.interfaces import Interfaces
+from tests.doors.interfaces import Interfaces, Refused
 from tests.server.ui.html_forms import open_form
 
 pytestmark = pytest.mark.slow
@@ -274,6 +274,28 @@ async def test_a_key_finds_arguments_by_name_after_a_default_is_added(before):
         for ff in (new, at.stranger):
             for key in ("object", "call"):
                 assert (await ff.submit("notify", NAMED, idempotency_key=key)).duplicate
+
+
+async def test_documents_and_commands_can_name_arguments_that_could_be_the_first():
+    calls, call, text = [], {"kind": "notify", "arguments": NAMED}, json.dumps(NAMED)
+    async with deployed(app("user, channel='mail'", calls)) as at:
+        one, two = (run.execution_id for run in await at.ff.submit_many("notify", ["u1", "u2"]))
+        await at.sim.advance(3_700)
+        await at.post("/v1/runs", call)
+        await at.post("/v1/graphs", {"kind": "f", "members": {"m": call}})
+        await at.post("/v1/schedules", call | {"name": "s", "every_ms": 3_600_000})
+        await at.post(f"/v1/runs/{quote(one)}/replay", {"arguments": NAMED})
+        await at.command("submit", "notify", text, "--arguments")
+        await at.command("schedule", "create", "t", "notify", text, "--every", "1h", "--arguments")
+        await at.command("fork", two, "begin", "--input", text, "--arguments")
+        await at.command("replay", two, "--input", text, "--arguments")
+        for wrong in ({"input": 1}, {"arguments": ["u7"]}, {"arguments": {"name": "u7"}}):
+            with pytest.raises(Refused, match="invalid_input"):
+                await at.post("/v1/runs", call | wrong)
+        await at.sim.advance(7_200)
+        schemas = (await at.http.get("/v1/openapi.json")).json()["components"]["schemas"]
+    assert calls[2:] == [NAMED] * 8
+    assert schemas["notify.arguments"]["properties"].keys() == NAMED.keys()
 
 
 async def send_form(at, address, changes):

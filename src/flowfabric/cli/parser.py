@@ -44,6 +44,7 @@ The placeholder hides an argument from the general help, because each action des
 """
 _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
+_BY_NAME: Final = "the input is an object of the handler's arguments by name, even if it could be the first"
 _KIND: Final = "kind of run, which is the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
 _SINCE: Final = (
@@ -169,6 +170,7 @@ def _running_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
     verb.add("KIND", _KIND)
     verb.add("[INPUT]", f"the run's input: {_JSON}", shown="null")
+    verb.add("--arguments", _BY_NAME)
     verb.add(
         "--many FILE",
         "submit one run per line of JSON in FILE (- for stdin); a line that is not JSON stops the file, "
@@ -529,6 +531,7 @@ def _schedule_verb(verbs: Any) -> None:
     verb.add("--jitter TIME", timing["--jitter"], values.duration_ms, default=0, shown="0s")
     text = "remove only the override of this setting: when, overlap, catch_up or jitter_ms; repeatable"
     verb.add("--setting NAME...", text)
+    verb.add("--arguments", _BY_NAME)
     submission_flags = _submission_options(verb, "schedule")
     _note(verb)
     instant = "a date (from 00:00 in the schedule's time zone), or an ISO 8601 time with a UTC offset"
@@ -544,6 +547,7 @@ def _schedule_verb(verbs: Any) -> None:
         "create",
         "create a schedule; needs --cron or --every",
         *timing,
+        "--arguments",
         *submission_flags,
         writes=True,
         takes=name | {"KIND": _KIND, "[INPUT]": f"input of each run: {_JSON} (default: null)"},
@@ -794,6 +798,7 @@ def _note(verb: Parser, text: str = _NOTE, default: str | None = "") -> None:
 
 
 def _correction(verb: Parser) -> None:
+    verb.add("--arguments", _BY_NAME)
     text = "lock for the new input, if the submitter chose the old one; an empty name lets the handler choose"
     verb.add("--lock NAME", text, shown="the handler's, or the old fixed name")
     verb.add("--quota-key KEY", "quota key for the new input", shown="the handler's, or the old key")

@@ -39,6 +39,8 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     lock: str | None = None
     """The handler's lock, if its name is fixed."""
     overlap: OverlapPolicy | None = None
+    arguments_schema: dict[str, Any] = {}
+    """The JSON Schema of the arguments by name, if ``input_schema`` describes only the first of them."""
     published_at: datetime
     is_served: bool
     """Whether any running worker has this version of the handler.
@@ -72,6 +74,7 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
         version=declared.version,
         description=declared.description,
         input_schema=_decoded(declared.input_schema),
+        arguments_schema=_decoded(declared.arguments_schema),
         input_is_optional=declared.input_is_optional,
         result_schema=_decoded(declared.result_schema),
         signal_schemas=None if signals is None else {name: _decoded(text) for name, text in signals.items()},

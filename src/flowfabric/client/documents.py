@@ -14,6 +14,7 @@ from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.core.projection import project
 from flowfabric.errors import InvalidInput
+from flowfabric.handlers import NamedArguments
 from flowfabric.util.json_text import exact_text, parse_exact, require_shallow
 
 if TYPE_CHECKING:
@@ -95,6 +96,21 @@ def given_json(value: msgspec.Raw, field: str = "input") -> msgspec.Raw | None:
         return msgspec.Raw(exact_text(parse_exact(value)))
     except (ValueError, RecursionError) as error:
         raise InvalidInput(field=field, rule=f"valid JSON ({error})") from error
+
+
+def given_call(
+    value: msgspec.Raw | bytes | None, arguments: msgspec.Raw
+) -> msgspec.Raw | bytes | NamedArguments | None:
+    """Return a document's input, or its ``arguments`` if it has those instead.
+
+    Raises:
+        InvalidInput: the document has both, or its ``arguments`` are not a JSON object.
+    """
+    if (named := given_json(arguments, "arguments")) is None:
+        return value
+    if value is not None:
+        raise InvalidInput(field="input", rule="one of input and arguments")
+    return NamedArguments(bytes(named))
 
 
 def json_or_bytes(data: bytes | None, encoding: str | None) -> tuple[Any, bytes | None]:

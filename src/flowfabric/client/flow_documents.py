@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.client.documents import NO_VALUE, given_json
+from flowfabric.client.documents import NO_VALUE, given_call, given_json
 from flowfabric.client.flows import Flow, Join, Member, all_of, any_of, quorum
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
@@ -58,6 +58,8 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     budgets: list[str] | None = None
     limits: dict[str, int] | None = None
     quota: str | None = None
+    arguments: msgspec.Raw = NO_VALUE
+    """An object of the handler's arguments by name, used instead of ``input``."""
 
     @property
     def upstreams(self) -> list[str]:
@@ -103,7 +105,7 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
         member = document.members[name]
         flow.add(
             member.kind,
-            given_json(member.input),
+            given_call(given_json(member.input), member.arguments),
             after=_join(member, flow.members),
             name=name,
             **submit_options(document_values(member, "member") | {"creator": creator}),

@@ -119,10 +119,10 @@ def current_binding(signature: Signature, accepted: InputBinding, given: Input) 
 def misfit(signature: Signature, accepted: InputBinding, given: Input) -> str | None:
     """Describe why an input with this binding does not fit a signature, or return None if it may fit."""
     own, (payload, encoding, _) = signature.binding, given
-    if coded_header(payload, encoding) or (payload == b"null" and own.is_optional):
-        return None
     if encoding == ARGUMENTS:
         return input_misfit(signature.arguments_schema, payload, encoding)
+    if coded_header(payload, encoding) or (payload == b"null" and own.is_optional):
+        return None
     binding = current_binding(signature, accepted, given) if accepted != own or given.name else own
     if not _has_parameters(own):  # A declaration may have schemas without naming any parameter.
         binding = accepted if accepted.lists_arguments and signature.arguments_schema else own

@@ -33,6 +33,7 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.handlers.dependencies import dependencies_of
@@ -322,6 +323,19 @@ class BoundCall(Generic[R]):
         return self._encoded
 
 
+class NamedArguments:
+    """A JSON object of arguments by name: the bound call of a document or a command line.
+
+    Raises:
+        InvalidInput: the JSON is not an object.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        if data.lstrip()[:1] != b"{":
+            raise InvalidInput(field="arguments", rule="a JSON object with a member for each argument")
+        self.data = data
+
+
 Target: TypeAlias = "Handler[..., R] | BoundCall[R]"
 """A handler, or a call of a handler."""
 
@@ -362,6 +376,8 @@ def positional_names_of(handler: Handler[..., Any] | None, value: Any) -> tuple[
 
 def encode_by_name(kind: str | None, value: Any) -> tuple[bytes, str]:
     """Encode a plain input or a bound call without having the handler. ``kind`` is None if it is unknown."""
+    if type(value) is NamedArguments:
+        return value.data, ARGUMENTS
     return value.encoded(kind) if isinstance(value, BoundCall) else encode_message(value)
 
 

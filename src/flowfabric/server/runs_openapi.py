@@ -78,6 +78,11 @@ def _add_kinds(components: Components, declarations: list[Declaration]) -> None:
             returned["input"] = {"anyOf": [value, _NULL]}
             given["input"] = returned["input"] if declaration.input_is_optional else value
             required += [] if declaration.input_is_optional else ["input"]
+        if len(declaration.arguments_schema.get("properties", ())) > 1:
+            schema, required = _by_name(declaration.arguments_schema), ["kind"]
+            given["arguments"] = components.add_declared(f"{kind}.arguments", schema, is_input=True)
+        else:
+            del given["arguments"]
         if declaration.result_schema:
             value = components.add_declared(f"{kind}.result", declaration.result_schema, is_input=False)
             returned["result"] = {"anyOf": [value, _NULL]}

@@ -54,6 +54,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import ExecutionWaived, WaiveExecutionArgs
 from flowfabric.core.instants import shown_time
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import ExecutionNotEligible
 
@@ -97,13 +98,15 @@ async def _correction(arguments: Namespace, execution_id: str) -> dict[str, Any]
         return {}
     data = json_payload(arguments.input, "the input")
     stored = await execute(arguments, ReadRunArgs(execution_id=execution_id, with_input=True))
-    new = InputForm.of(stored).like_stored(data, "json")
+    new = InputForm.of(stored).like_stored(data, ARGUMENTS if arguments.arguments else "json")
     return {**new, "lock": arguments.lock, "quota_key": arguments.quota_key}
 
 
 def _require_input(arguments: Namespace) -> None:
     if arguments.input is None and (arguments.lock, arguments.quota_key) != (None, None):
         raise UsageError("--lock and --quota-key belong to a corrected input, so they need --input.")
+    if arguments.input is None and arguments.arguments:
+        raise UsageError("--arguments describes a corrected input, so it needs --input.")
 
 
 def operate(arguments: Namespace) -> int:

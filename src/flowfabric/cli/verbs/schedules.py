@@ -25,7 +25,7 @@ from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.cli.verbs.submissions import flag_options
 from flowfabric.client.cron import Cron, Every
-from flowfabric.client.documents import given_json
+from flowfabric.client.documents import given_call, given_json
 from flowfabric.client.schedules import Schedule, all_schedules, schedule_creation, view_of
 from flowfabric.client.submissions import Submissions
 from flowfabric.contracts.durations import parse_time
@@ -109,7 +109,8 @@ async def _create(arguments: Namespace) -> None:
     if arguments.first is None:
         raise UsageError("missing argument. Usage: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
-    value = given_json(msgspec.Raw(json_payload(arguments.second or "null", "the input")))
+    text = msgspec.Raw(json_payload(arguments.second or "null", "the input"))
+    value = given_call(None, text) if arguments.arguments else given_json(text)
     options = flag_options(arguments, "schedule")
     async with open_engine(arguments, create=True) as engine:
         creation = await schedule_creation(

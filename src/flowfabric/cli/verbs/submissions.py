@@ -31,6 +31,7 @@ from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.options import Subject, flags_of
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
+from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.errors import StoreError
 
 if TYPE_CHECKING:
@@ -145,7 +146,10 @@ async def _creations(
 ) -> list[CreateExecutionArgs]:
     """Build a command for each JSON text. The text is stored unchanged, so numbers keep their digits."""
     commands = await Submissions({}, arguments.namespace).creations(engine, arguments.kind, payloads, options)
-    return [replace(command, payload_encoding="json") for command in commands]
+    return [
+        replace(command, payload_encoding=ARGUMENTS if arguments.arguments else "json")
+        for command in commands
+    ]
 
 
 async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) -> int:

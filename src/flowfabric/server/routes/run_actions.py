@@ -8,12 +8,12 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric.client.corrections import InputForm
-from flowfabric.client.documents import NO_VALUE, RunAnswer, run_document
-from flowfabric.codec import encode_message
+from flowfabric.client.documents import NO_VALUE, RunAnswer, given_call, run_document
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.waivers import WaiveExecutionArgs
+from flowfabric.handlers import encode_by_name
 from flowfabric.server.routes.runs import given_input
 from flowfabric.server.routing import DATA_BODY_BYTES, plain_route, text
 
@@ -45,6 +45,8 @@ class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
     trust_journal: bool = False
     lock: str | None = None
     quota_key: str | None = None
+    arguments: msgspec.Raw = NO_VALUE
+    """An object of the handler's arguments by name, used instead of ``input``."""
 
 
 @plain_route(
@@ -75,11 +77,11 @@ async def cancel_run(request: ApiRequest) -> Response:
 async def replay_run(request: ApiRequest) -> Response:
     """Run a finished run again, optionally with a corrected input."""
     execution_id, options = request.path_id("execution_id"), await request.document(ReplayOptions)
-    value = given_input(options.input, options.input_base64)
+    value = given_call(given_input(options.input, options.input_base64), options.arguments)
     new: Mapping[str, Any] = {}
     if value is not None:
         run = await request.execute(ReadRunArgs(execution_id=execution_id, with_input=True))
-        new = InputForm.of(run).like_stored(*encode_message(value))
+        new = InputForm.of(run).like_stored(*encode_by_name(None, value))
     await request.execute(
         ReplayExecutionArgs(
             execution_id=execution_id,

@@ -14,7 +14,7 @@ import msgspec
 from starlette.responses import Response
 
 from flowfabric import errors
-from flowfabric.client.documents import NO_VALUE, RunAnswer, given_json, run_document
+from flowfabric.client.documents import NO_VALUE, RunAnswer, given_call, given_json, run_document
 from flowfabric.client.flow_documents import FlowDocument, build_flow
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
@@ -62,6 +62,8 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     overlap: Literal["queue", "skip", "cancel"] | OverlapPolicy | None = None
     key_window_ms: DurationMs | None = None
     limits: AmountByDimension | None = None
+    arguments: msgspec.Raw = NO_VALUE
+    """An object of the handler's arguments by name, used instead of ``input``."""
 
 
 class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):
@@ -198,7 +200,8 @@ def _idempotency_key(request: ApiRequest, key: str | None, position: int = 0) ->
 
 async def _creation(request: ApiRequest, document: RunDocument, position: int = 0) -> CreateExecutionArgs:
     """Build the command that creates the execution for a run document."""
-    value, values = given_input(document.input, document.input_base64), document_values(document, "run")
+    value = given_call(given_input(document.input, document.input_base64), document.arguments)
+    values = document_values(document, "run")
     values["idempotency_key"] = _idempotency_key(request, document.idempotency_key, position)
     values["creator"] = request.principal.name
     # This document's deadline is a timestamp, which may be beyond the range of a datetime.

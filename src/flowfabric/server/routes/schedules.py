@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import asdict
 from starlette.responses import Response
 
-from flowfabric.client.documents import NO_VALUE, given_json
+from flowfabric.client.documents import NO_VALUE, given_call, given_json
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.schedules import schedule_creation
 from flowfabric.contracts.budgets import AmountByDimension
@@ -75,6 +75,8 @@ class ScheduleDocument(TimingDocument):
     delay_ms: DurationMs | None = None
     policy: dict[str, Any] | None = None
     limits: AmountByDimension | None = None
+    arguments: msgspec.Raw = NO_VALUE
+    """An object of the handler's arguments by name, used instead of ``input``."""
 
 
 class ScheduleChange(TimingDocument):
@@ -129,7 +131,7 @@ async def create_schedule(request: ApiRequest) -> Response:
         document.name,
         document.timing(),
         handler=document.kind,
-        value=given_json(document.input),
+        value=given_call(given_json(document.input), document.arguments),
         options=submit_options(document_values(document, "schedule")),
     )
     outcome = await request.execute(creation)
