@@ -124,6 +124,9 @@ DOORS = {
     "schedule": lambda at, value: at.ff.create_schedule("s", Every(3_000), "notify", value),
     "schedule by name": lambda at, value: at.stranger.create_schedule("s", Every(3_000), "notify", value),
     "http": lambda at, value: at.post("/v1/runs", document(value)),
+    "http with a key": lambda at, value: at.post(
+        "/v1/runs", document(value) | {"idempotency_key": "k", "delay_ms": 60_000}
+    ),
     "http batch": lambda at, value: at.post("/v1/runs/batch", {"runs": [document(value)]}),
     "http member": lambda at, value: at.post("/v1/graphs", {"kind": "f", "members": {"m": document(value)}}),
     "http schedule": lambda at, value: at.post(

@@ -97,6 +97,8 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     declarations = declarations_in_force(work, args.namespace, args.execution_kind)
     if DeclaredPart.INPUT in parts:
         args = replace(args, input_binding=require_fitting_input(declarations, args))
+    else:
+        args = with_binding(work, args)
     if not declarations:
         return args
     newest = declarations[0]

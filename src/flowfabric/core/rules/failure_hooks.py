@@ -20,7 +20,7 @@ from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.origins import seed_under
 from flowfabric.core.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
-from flowfabric.core.rules.declarations import declarations_key, with_binding, with_declaration
+from flowfabric.core.rules.declarations import declarations_key, with_declaration
 from flowfabric.core.rules.forks import TAGS_LEFT_OUT
 from flowfabric.core.rules.shared.failure_hooks import FAILED
 from flowfabric.core.rules.submissions import add_execution
@@ -70,7 +70,7 @@ def submit_failure_hook(work: Work, execution: Execution, ending: Ending) -> Non
         tags={key: value for key, value in execution.tags.items() if key not in TAGS_LEFT_OUT},
         declared_parts=(DeclaredPart.LANE, DeclaredPart.PRIORITY, DeclaredPart.POLICY),
     )
-    declared, created = with_declaration(work, with_binding(work, bare)), None
+    declared, created = with_declaration(work, bare), None
     # A missing budget or quota must not lose the hook. Its first claim adopts the handler's policy instead.
     with suppress(errors.BudgetNotFound, errors.QuotaPolicyNotFound):
         created = add_execution(work, declared)

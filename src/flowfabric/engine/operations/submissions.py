@@ -18,10 +18,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult, ExecutionDuplicate
+from flowfabric.contracts.executions import (
+    CreateExecutionArgs,
+    CreateExecutionResult,
+    DeclaredPart,
+    ExecutionDuplicate,
+)
 from flowfabric.core.commands import NoteJoinedKeyArgs, RebindIdempotencyKeyArgs, ReserveIdempotencyKeyArgs
 from flowfabric.core.filters import key_term
 from flowfabric.core.indexes import TAGGED, index_scope
+from flowfabric.core.input_bindings import UNBOUND
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.declarations import without_input_check
@@ -119,7 +125,9 @@ async def reserve_key(
         keyed_ids=keyed_ids,
     )
     reserved = await engine.execute(reserving, namespace=envelope.namespace)
-    # The command that reserves the key validates the input, so it need not be validated again.
+    # The command that reserves the key validates the input, so it only remains to be bound.
+    if DeclaredPart.INPUT in args.declared_parts:
+        args = replace(args, input_binding=args.input_binding or UNBOUND)
     return replace(without_input_check(args), execution_id=reserved.execution_id)
 
 
