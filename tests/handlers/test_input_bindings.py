@@ -58,7 +58,8 @@ CHANGES = {
     "renamed, array": ("name, way", ["u7", "sms"], "user, channel", NAMED),
     "renamed, by name": ("user, channel", NAMED, "name, way='mail'", HELD),
     "joined into a class": ("user, channel", NAMED, "notice: Notice", {"notice": Notice("u7", "sms")}),
-    "joined into a dict": ("user, channel", NAMED, "where: dict", HELD),
+    "joined into a dict": ("user, channel", NAMED, "where: dict", {"where": NAMED}),
+    "list split": ("pair: list", ["u7", "sms"], "user, channel", NAMED),
     "split": ("notice: Notice", NAMED, "user, channel", NAMED),
     "split or renamed": ("notice: Notice", NAMED, "user, channel='mail'", HELD),
     "split into keywords": ("data: dict", NAMED, "**rest", {"rest": NAMED}),
@@ -264,8 +265,8 @@ async def test_an_input_of_an_earlier_release_is_read_by_the_deployed_signature(
     async with deployed(app("user, channel", calls)) as at:
         [command] = await at.ff._submissions.creations(at.engine, "notify", [NAMED], {})
         await at.engine.execute(replace(command, input_binding=None))
-        await finish(at, app("data: dict", calls))
-    assert calls == [{"data": NAMED}]
+        await finish(at, app("user: dict", calls))
+    assert calls == [{"user": NAMED}]
 
 
 @pytest.mark.parametrize("before", ["user: str, channel: str", "user: str, channel='mail'"])

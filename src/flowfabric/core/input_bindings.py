@@ -82,8 +82,8 @@ def current_binding(signature: Signature, accepted: InputBinding, given: Input) 
     """Return the binding that gives an accepted input its meaning under the deployed signature.
 
     Each value stays with the name of its parameter. If that name is gone, the value moves only to a renamed
-    parameter, or between a parameter and a field of the same name. Otherwise the result names a parameter
-    that the handler lacks, and decoding reports that.
+    parameter, or between several parameters and the one that replaces them. Otherwise the result names a
+    parameter that the handler lacks, and decoding reports that.
     """
     own = signature.binding
     if given.encoding == ARGUMENTS or not _has_parameters(own):
@@ -106,8 +106,11 @@ def current_binding(signature: Signature, accepted: InputBinding, given: Input) 
     if accepted.lists_arguments:
         members = set() if own.lists_arguments else _members(given)
         are_fields = members and members <= field_names(signature.input_schema)
-        if are_fields and not _names_arguments(signature, given):
+        is_joined = len(own.names) == 1 < len(former) and former.isdisjoint(names)
+        if is_joined or (are_fields and not _names_arguments(signature, given)):
             return own
+    elif former.isdisjoint(names) and own.lists_arguments and _parsed(given, b"["):
+        return own
     elif accepted.positional[0] not in names and _members(given) - former:
         if (new := new_binding(signature, given)).lists_arguments:
             return new
