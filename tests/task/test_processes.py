@@ -245,7 +245,7 @@ async def test_each_filter_of_the_workers_logger_applies_once_to_a_record_of_a_p
 @pytest.mark.subprocess
 async def test_a_process_ignores_stop_signals_from_its_start_but_its_children_do_not():
     others = living()
-    with contextlib.closing(ProcessPool(1)) as pool:
+    with contextlib.closing(ProcessPool()) as pool:
         starting = asyncio.create_task(pool.call(partial(os.getpid)))
         [pid] = await until(lambda: living() - others)
         os.kill(pid, signal.SIGINT)

@@ -108,3 +108,8 @@ def terminate_a_child(method):
 
 def hold_the_interpreter_lock():
     ctypes.PyDLL(None).system(b"echo busy; sleep 100")
+
+
+def note(path: str) -> None:
+    with Path(path).with_name("notes").open("a") as notes:
+        notes.write(Path(path).name)

@@ -441,6 +441,10 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
 
     If true, a worker that does neither is taken to be dead, and its execution is reclaimed.
     """
+    process_kinds: Kinds = frozenset()
+    """The kinds whose executions each need a process of the worker's pool."""
+    process_limit: Annotated[int, Meta(ge=1, le=CLAIM_BATCH_MAX)] = 1
+    """The number of executions of ``process_kinds`` at which the claim ends, even below ``limit``."""
 
     def validate(self) -> None:
         """Check the worker's capabilities and journal formats."""

@@ -110,7 +110,7 @@ _METRICS: Final = {
     "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the execution "
     "ends.",
     "ff_drift_total{kind}": "Recorded calls to which unchanged code has given other arguments.",
-    "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot.",
+    "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot or process.",
     "ff_commit_total{outcome}": "Commits, by outcome: committed or conflict.",
     "ff_commit_duration_seconds": "Duration of commits.",
     "ff_commit_batch_size": "Number of commands per commit.",
@@ -379,7 +379,7 @@ class Metrics:
     # Events reported by the worker and the server
 
     def at_capacity(self) -> None:
-        """Record that a claim has filled a worker's last free slot."""
+        """Record that a claim has filled a worker's last free slot or process."""
         self._series("ff_worker_at_capacity_total").inc()
 
     def requested(self, method: str, path: str | None, status: int, elapsed_s: float) -> None:

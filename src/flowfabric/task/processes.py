@@ -19,8 +19,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing import resource_tracker
@@ -36,6 +36,7 @@ from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.contexts import isolated_context
 from flowfabric.reruns.threads import run_in_thread
 from flowfabric.task.leases.pool_wait import PoolWait
+from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.process_setup import process_preparations
 from flowfabric.task.stored_errors.exceptions import (
     RemoteTraceback,
@@ -79,13 +80,12 @@ class ProcessPool:
     """A pool that starts processes on demand and reuses them.
 
     Args:
-        size: the maximum number of processes. Defaults to the number of cores available to this process.
+        places: the places that limit the number of processes.
         max_runs: the number of calls after which a process is replaced, or None to keep it.
     """
 
-    def __init__(self, size: int | None = None, max_runs: int | None = None) -> None:
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-        self._room = asyncio.Semaphore(size or cores or 1)
+    def __init__(self, places: ProcessPlaces | None = None, max_runs: int | None = None) -> None:
+        self._places = places or ProcessPlaces()
         self._max_runs = max_runs
         self._idle: list[_Process] = []
         self._busy: set[_Process] = set()
@@ -99,6 +99,7 @@ class ProcessPool:
         on_log: Callable[[LogRecord], None] = lambda _: None,
         *,
         wait: PoolWait | None = None,
+        run: object = None,
     ) -> Answer:
         """Call a function in a pool process. Cancelling the call kills the process.
 
@@ -112,6 +113,7 @@ class ProcessPool:
             carried: the values of the app's carried variables.
             on_log: a function that receives each log record of the call, in another thread.
             wait: the run's stopwatch for the time that it waits for a process.
+            run: the object under which a place may be reserved for this call.
 
         Raises:
             Unencodable: the function or an argument cannot be pickled. The function has not run.
@@ -123,7 +125,7 @@ class ProcessPool:
         )
         locale = django_support.active_locale()
         call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace, carried, locale)))
-        async with self._turn(wait or PoolWait()):
+        async with self._places.taken(run, wait or PoolWait()):
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
             process = self._idle.pop() if self._idle else _Process(self._max_runs)
@@ -139,21 +141,6 @@ class ProcessPool:
                 self._busy.discard(process)
             self._idle.append(process)
         return Answer(usage, value, error.rebuilt(function.func) if isinstance(error, _SentError) else error)
-
-    @asynccontextmanager
-    async def _turn(self, wait: PoolWait) -> AsyncIterator[None]:
-        """Wait for the right to use a process, and keep it during the block."""
-        wait.count(waiting=1, running=0)
-        try:
-            await self._room.acquire()
-        finally:
-            wait.count(waiting=-1, running=0)
-        wait.count(waiting=0, running=1)
-        try:
-            yield
-        finally:
-            wait.count(waiting=0, running=-1)
-            self._room.release()
 
     def close(self) -> None:
         """Kill all processes."""

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.handlers.dependencies import Dependency
     from flowfabric.task.leases.outages import Outage
+    from flowfabric.task.process_places import ProcessPlaces
     from flowfabric.task.processes import ProcessPool
     from flowfabric.worker.slots import Slot
 
@@ -86,7 +87,7 @@ class Runner:
         instance_id: str,
         release: str,
         tracing: RunTracing | None = None,
-        processes: int | None = None,
+        processes: ProcessPlaces | None = None,
         max_process_runs: int | None = None,
         dependency_overrides: Mapping[Any, Any] | None = None,
         cache_limits: CacheLimits | None = None,

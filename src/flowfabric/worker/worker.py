@@ -1,4 +1,4 @@
-"""The worker's main loop, which claims as many executions as it has free slots.
+"""The worker's main loop, which claims as many executions as it has free slots and processes for.
 
 The worker is woken when it is its turn to try new work, and polls only as a fallback. On shutdown it stops
 claiming, gives running handlers time to finish, and returns the remaining executions to the queue, so that
@@ -35,6 +35,7 @@ from flowfabric.reruns.unwinding import AWAITED_S
 from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
+from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
 from flowfabric.worker.claims import ClaimState
@@ -130,7 +131,7 @@ class WorkerObserver(Protocol):
     """A receiver of worker events that are not visible as engine commands."""
 
     def at_capacity(self) -> None:
-        """Record that a claim has filled the worker's last free slot."""
+        """Record that a claim has filled the worker's last free slot or process."""
 
 
 class Worker:
@@ -200,6 +201,9 @@ class Worker:
             declarations,
             () if carried is None else carried.compared,
         )
+        self._processes = ProcessPlaces(self.options.processes, self._process_freed)
+        self._processes_left = 0
+        """The number of processes that the latest claim has offered and not filled."""
         self._runner = Runner(
             engine,
             handlers,
@@ -208,7 +212,7 @@ class Worker:
             instance_id=self.instance_id,
             release=self._release,
             tracing=tracing,
-            processes=self.options.processes,
+            processes=self._processes,
             max_process_runs=self.options.max_process_runs,
             dependency_overrides=dependency_overrides,
             dependencies=dependencies,
@@ -399,6 +403,11 @@ class Worker:
         if not self._queues_empty or self._stopping.is_set():
             self._wake.set()
 
+    def _process_freed(self) -> None:
+        """Wake the worker's main loop, whose last claim may have left out the kinds that need a process."""
+        if self._claim_args.process_kinds:
+            self._wake.set()
+
     async def _fill_slots(self) -> None:
         """Claim executions until no slot is free or no work is left."""
         self._queues_empty = False
@@ -409,14 +418,16 @@ class Worker:
             limit = min(free, CLAIM_BATCH_MAX, limits.runs_left)
             with self._slots.claiming(limit):
                 claimed = await self._claim(limit)
+                had_process = self._processes_left > 0
                 self._start(claimed)
             if limits.is_set:
                 limits.runs_left -= len(claimed)
                 self._stop_at_limit()
-            if len(claimed) < limit:
+            has_filled_pool = had_process and self._processes_left <= 0
+            if len(claimed) < limit and not has_filled_pool:
                 self._queues_empty = True
                 return
-            if self._observer is not None and self._free_slots() <= 0:
+            if self._observer is not None and (has_filled_pool or self._free_slots() <= 0):
                 self._observer.at_capacity()
 
     def _stop_at_limit(self) -> None:
@@ -466,6 +477,11 @@ class Worker:
                 command = msgspec.structs.replace(
                     self._claim_args, limit=limit, watches_timeouts=self._watches_timeouts
                 )
+                if command.process_kinds:
+                    self._processes_left = self._processes.offer()
+                    command = _within_processes(command, self._processes_left)
+                    if not command.kinds:
+                        return []
                 try:
                     result = await self._engine.execute(command, namespace=self._namespace)
                 except Exception as error:
@@ -512,9 +528,14 @@ class Worker:
                 lease.stop(Stop.HAND_OVER)
             lease.watches_timeout = self._watches_timeouts
             slot = self._slots.take()
+            if needs_process := lease.claim.execution_kind in self._claim_args.process_kinds:
+                self._processes.reserve(lease)
+                self._processes_left -= 1
             task = self._runner.run(lease, slot, self._ended)
             self._running[task] = lease, slot
             task.add_done_callback(self._finished)
+            if needs_process:
+                task.add_done_callback(lambda _, lease=lease: self._processes.release(lease))  # type: ignore[misc]
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
         """Forget a run whose task is about to return, which saves its done callback a turn of the loop."""
@@ -589,6 +610,7 @@ class Worker:
             encodings=frozenset({ARGUMENTS, CODED}),
             journal_formats=ALL_FORMATS,
             kinds=frozenset(handlers) or NO_KINDS,
+            process_kinds=frozenset(kind for kind, handler in handlers.items() if handler.process),
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},
         )
         check(command)
@@ -619,6 +641,14 @@ class Worker:
             host=socket.gethostname(),
             pid=os.getpid(),
         )
+
+
+def _within_processes(claim: ClaimBatchArgs, free: int) -> ClaimBatchArgs:
+    """Narrow a claim to the executions that can start with this many free processes."""
+    other_kinds, free = claim.kinds - claim.process_kinds, min(free, claim.limit)
+    if not free:
+        return msgspec.structs.replace(claim, kinds=other_kinds, process_kinds=frozenset())
+    return msgspec.structs.replace(claim, process_limit=free, limit=claim.limit if other_kinds else free)
 
 
 def _validated(options: WorkerOptions) -> WorkerOptions:

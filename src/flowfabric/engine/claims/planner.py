@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.indexes import IndexRow
     from flowfabric.engine.cache import RecordCache
+    from flowfabric.engine.claims.process_limit import ProcessLimit
     from flowfabric.stores.base import Commit, Store
     from flowfabric.stores.notifications import Arrival
 
@@ -184,7 +185,9 @@ class ClaimPlanner:
         _remember(self._plans, (serves, listens), plan)
         return plan
 
-    def arrived(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool] | None:
+    def arrived(
+        self, plan: Plan, limit: int, processes: ProcessLimit | None = None
+    ) -> tuple[list[Candidate], bool] | None:
         """Return the next candidates from the in-memory backlog, and whether there may be more.
 
         Returns None if the backlog is not up to date, in which case the queues have to be read.
@@ -195,9 +198,11 @@ class ClaimPlanner:
         for candidate in sorted(plan.backlog.waiting.values()):
             if candidate.execution_id not in self.in_flight:
                 lanes[_lane_of(candidate.scope)].append(candidate)
-        return self._pick(plan, lanes, limit), bool(lanes)
+        return self._pick(plan, lanes, limit, processes), bool(lanes)
 
-    async def next(self, plan: Plan, limit: int) -> tuple[list[Candidate], bool]:
+    async def next(
+        self, plan: Plan, limit: int, processes: ProcessLimit | None = None
+    ) -> tuple[list[Candidate], bool]:
         """Return the next candidates in claim order, and whether there may be more."""
         request_number = next(self._numbers)
         plan.wanted += limit
@@ -218,7 +223,7 @@ class ClaimPlanner:
                     if plan.listens and is_whole and len(snapshot.offered) <= WAITING_MAX:
                         self._prune(snapshot)
                         plan.backlog.complete(itertools.chain(*snapshot.lanes.values()))
-                chosen = self._choose(plan, snapshot, limit)
+                chosen = self._choose(plan, snapshot, limit, processes)
                 if snapshot.used > limit and snapshot.cut_at and not _has_enough(snapshot, limit):
                     self._running_low, self._snapshots[snapshot] = snapshot, plan.matcher
                 return chosen
@@ -321,10 +326,12 @@ class ClaimPlanner:
                     [candidate for candidate in waiting if candidate.execution_id not in taken]
                 )
 
-    def _choose(self, plan: Plan, snapshot: Snapshot, limit: int) -> tuple[list[Candidate], bool]:
+    def _choose(
+        self, plan: Plan, snapshot: Snapshot, limit: int, processes: ProcessLimit | None = None
+    ) -> tuple[list[Candidate], bool]:
         self._prune(snapshot)
         lanes = {lane: waiting for lane, waiting in snapshot.lanes.items() if waiting}
-        chosen = self._pick(plan, lanes, limit)
+        chosen = self._pick(plan, lanes, limit, processes)
         snapshot.used += len(chosen)
         snapshot.offered -= {candidate.execution_id for candidate in chosen}
         if not lanes:
@@ -332,15 +339,23 @@ class ClaimPlanner:
         return chosen, bool(lanes or snapshot.cut_at or snapshot.is_partial or snapshot.refill)
 
     def _pick(
-        self, plan: Plan, lanes: dict[LaneOfNamespace, deque[Candidate]], limit: int
+        self,
+        plan: Plan,
+        lanes: dict[LaneOfNamespace, deque[Candidate]],
+        limit: int,
+        processes: ProcessLimit | None,
     ) -> list[Candidate]:
-        """Pop up to ``limit`` candidates fairly across lanes, dropping empty lanes."""
+        """Pop up to ``limit`` candidates fairly across lanes, dropping empty lanes.
+
+        None is picked beyond ``processes``, because its lane would count as served.
+        """
         chosen: list[Candidate] = []
-        while lanes and (wanted := limit - len(chosen)):
+        while lanes and (wanted := limit - len(chosen)) and not (processes and processes.is_reached):
             lane = self.choose_lane(plan, {name: waiting[0][:2] for name, waiting in lanes.items()})
-            chosen += [
-                lanes[lane].popleft() for _ in range(1 if len(lanes) > 1 else min(wanted, len(lanes[lane])))
-            ]
+            count = 1 if processes or len(lanes) > 1 else min(wanted, len(lanes[lane]))
+            chosen += [lanes[lane].popleft() for _ in range(count)]
+            if processes:
+                processes.admit(chosen[-1])
             if not lanes[lane]:
                 del lanes[lane]
         for candidate in chosen:

@@ -43,6 +43,7 @@ from flowfabric.core.rules.leases.claim import HEAD_START_MS
 from flowfabric.core.rules.shared.fencing import is_leased
 from flowfabric.engine.claims.arrivals import Candidate
 from flowfabric.engine.claims.planner import Plan, Row
+from flowfabric.engine.claims.process_limit import ProcessLimit
 from flowfabric.engine.claims.queue_names import kind_in
 from flowfabric.engine.ids import new_attempt_id, new_lease_id
 from flowfabric.engine.notifications.topics import REMOTE_WORKERS, claimable_topic
@@ -147,7 +148,7 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
                 )
                 page, has_more = await planner.look(plan, size, after)
             else:
-                page, has_more = await _first_page(engine, plan, args.limit - len(claims), args.limit)
+                page, has_more = await _first_page(engine, plan, args, claims)
             offered += len(page)
             refusals = await _claim_page(engine, page, args, envelope, claims)
             faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
@@ -156,7 +157,8 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
             losses = losses + 1 if any(isinstance(refusal, LOST) for refusal in refusals) else 0
             if losses:
                 await planner.back_off(losses if has_more and not claims else 1)
-            if len(claims) == args.limit or not (has_more or has_skipped_head):
+            lacks_process = args.process_kinds and ProcessLimit(args, claims).is_reached
+            if len(claims) == args.limit or lacks_process or not (has_more or has_skipped_head):
                 break
             after = after | _positions(page) if has_more else {}
             has_skipped_head &= has_more
@@ -189,9 +191,13 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
     return ClaimBatchResult(claims=tuple(claims))
 
 
-async def _first_page(engine: Context, plan: Plan, wanted: int, limit: int) -> tuple[list[Candidate], bool]:
+async def _first_page(
+    engine: Context, plan: Plan, args: ClaimBatchArgs, claims: list[ClaimedWork]
+) -> tuple[list[Candidate], bool]:
     """Return the candidates at the head of a worker's queues, and whether there may be more."""
-    page, has_more = engine.planner.arrived(plan, wanted) or await engine.planner.next(plan, limit)
+    processes = ProcessLimit(args, claims) if args.process_kinds else None
+    arrived = engine.planner.arrived(plan, args.limit - len(claims), processes)
+    page, has_more = arrived or await engine.planner.next(plan, args.limit, processes)
     if plan.listens and not has_more:
         # The worker has slots for all of these, so it can still take the others in its turn.
         page = [candidate for candidate in page if not engine.turns.is_early(candidate)]
@@ -246,12 +252,14 @@ async def _claim_page(
 ) -> list[Exception]:
     """Try to claim the candidates of a page, and return the errors of those that were refused.
 
-    Successful claims are appended to ``claims``, until it reaches the request's limit.
+    Successful claims are appended to ``claims``, until it reaches one of the request's limits.
     """
     refusals: list[Exception] = []
     in_flight, formats = engine.planner.in_flight, claimed_formats(args.journal_formats, args.encodings)
     while page and (wanted := args.limit - len(claims)):
         page = [candidate for candidate in page if candidate.execution_id not in in_flight]
+        if args.process_kinds and not (wanted := sum(map(ProcessLimit(args, claims).admit, page[:wanted]))):
+            break
         tried, page = page[:wanted], page[wanted:]
         commands = _claims_of(tried, args, formats)
         ids = {command.execution_id for command in commands}

@@ -397,8 +397,8 @@ async def call_in_process(
     in_trace = nullcontext if journal.tracing is None else journal.tracing.for_process()
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
-    wait = journal.leased.lease.pool_wait
-    answer = await runtime.processes().call(function, timeout_ms, in_trace, carried, on_log, wait=wait)
+    pool, lease = runtime.processes(), journal.leased.lease
+    answer = await pool.call(function, timeout_ms, in_trace, carried, on_log, wait=lease.pool_wait, run=lease)
     await journal.leased.report_pool_wait()
     await journal.record_sleep(
         attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS)),

@@ -1,0 +1,32 @@
+"""The limit on the executions of one claim that each need a process of the worker's pool."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric.core.records import HANDLER, handler_for
+from flowfabric.engine.claims.queue_names import kind_in
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.leases import ClaimBatchArgs, ClaimedWork
+    from flowfabric.engine.claims.arrivals import Candidate
+
+
+class ProcessLimit:
+    """The part of a request's ``process_limit`` that remains after the given claims."""
+
+    def __init__(self, args: ClaimBatchArgs, claims: list[ClaimedWork]) -> None:
+        self._queue_kinds = {handler_for(kind).removeprefix(HANDLER) for kind in args.process_kinds}
+        self._left = args.process_limit - sum(claim.execution_kind in args.process_kinds for claim in claims)
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether the claim must end, because the worker has no process for another execution."""
+        return self._left <= 0
+
+    def admit(self, candidate: Candidate) -> bool:
+        """Count the next candidate, or return False if the claim ends before it."""
+        if self.is_reached:
+            return False
+        self._left -= kind_in(candidate.scope) in self._queue_kinds
+        return True
