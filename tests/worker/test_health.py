@@ -2,18 +2,19 @@
 
 import asyncio
 import socket
+import threading
 import time
 from contextlib import asynccontextmanager
 
 import httpx
 import pytest
 
-from flowfabric import FlowFabric, errors
+from flowfabric import Depends, FlowFabric, SyncTask, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
 from tests import postgres, valkey
 from tests.ports import free_port
 from tests.worker.silence import Gate, SilentStore
-from tests.worker.stage import PATIENCE_S, until
+from tests.worker.stage import PATIENCE_S, in_started_thread, until
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime, pytest.mark.slow]
 
@@ -147,3 +148,62 @@ async def test_an_address_that_is_taken_or_malformed_is_refused_before_the_block
             for address in (f"127.0.0.1:{taken.getsockname()[1]}", "8080", "127.0.0.1:99999"):
                 with pytest.raises(errors.InvalidInput, match="health_listen"):
                     await ff.worker(health_listen=address).__aenter__()
+
+
+@pytest.fixture
+def hanging():
+    """An app with a handler for each way to outlive a timeout, and the event that ends them."""
+    ff, release = FlowFabric(store=SilentStore()), threading.Event()
+
+    def hang():
+        release.wait()
+
+    def in_step(task: SyncTask):
+        task.step("hang", hang)
+
+    def in_branch(task: SyncTask):
+        task.gather(hang)
+
+    def with_provider(_=Depends(lambda: 1)):
+        hang()
+
+    async def in_to_thread():
+        await in_started_thread(hang)
+
+    async def in_cleanup():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await until(release.is_set)
+
+    for function in (hang, in_step, in_branch, with_provider, in_to_thread, in_cleanup):
+        ff.handler(timeout=1)(function)
+    yield ff, release
+    release.set()
+
+
+async def test_a_worker_whose_slots_all_belong_to_stopped_runs_is_unhealthy_until_they_end(hanging, caplog):
+    ff, release = hanging
+    async with probed(ff, concurrency=len(ff.handlers)) as (probes, _):
+        for kind in ff.handlers:
+            await ff.submit(kind)
+        try:
+            await probes.become(503, 503)
+            assert "stopped runs" in probes.client.get("/healthz").text
+            await until(lambda: caplog.text.count("can start no run") == 1)
+        finally:
+            release.set()
+        await probes.become(200, 200)
+
+
+@pytest.mark.parametrize(("stopped", "live"), [(0, 2), (1, 1), (1, 0)])
+async def test_a_worker_with_a_live_run_or_a_free_slot_is_healthy_and_ready(hanging, stopped, live, caplog):
+    ff, release = hanging
+    ff.handler(name="long")(ff.handlers["hang"].function)
+    async with probed(ff, concurrency=2) as (probes, _):
+        for kind in stopped * ["hang"] + live * ["long"]:
+            await ff.submit(kind)
+        await probes.stay_healthy()
+        await probes.become(200, 200)
+        release.set()
+    assert "can start no run" not in caplog.text

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
+
+STUCK: Final = "every slot is held by the code of stopped runs"
 
 
 @dataclass
@@ -15,5 +18,7 @@ class ClaimState:
     """Whether any claim has succeeded, even one that returned no work."""
     is_failing: bool = False
     """Whether the latest claim has failed."""
+    stuck_since: float | None = None
+    """Since when the code of stopped runs has held every slot, on the monotonic clock, or None."""
     has_ended: bool = False
     """Whether the worker was told to stop."""

@@ -1,7 +1,7 @@
 """A worker's health probes: ``/healthz`` for restarting it, and ``/readyz`` for counting on it.
 
 Threads answer them, so that a blocked event loop gets an answer too. A restart does not mend an outage, so a
-claim that hangs makes the worker unhealthy only while the store answers its other commands.
+worker that cannot claim is unhealthy only while the store answers its other commands.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.observability.listener import listening
+from flowfabric.worker.claims import STUCK
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -77,17 +78,21 @@ class Health:
 
     def why_unhealthy(self) -> str | None:
         """Return why the worker should be restarted, or None."""
-        now, asked_at = time.monotonic(), self._claims.asked_at
+        now = time.monotonic()
         if now - self._ticked_at >= self._lease_s:
             return "the event loop is blocked"
-        if asked_at is not None and now - max(asked_at, self._failed_at) >= self._lease_s:
-            return "a claim hangs although the store answers"
+        for since, reason in (
+            (self._claims.asked_at, "a claim hangs although the store answers"),
+            (self._claims.stuck_since, STUCK),
+        ):
+            if since is not None and now - max(since, self._failed_at) >= self._lease_s:
+                return reason
         return None
 
     def why_unready(self) -> str | None:
-        """Return why the worker cannot claim, or None. Having no free slot is not such a reason."""
+        """Return why the worker cannot claim, or None. Being busy with live runs is not such a reason."""
         now, claims = time.monotonic(), self._claims
-        asked_at = claims.asked_at
+        asked_at, stuck_since = claims.asked_at, claims.stuck_since
         if claims.has_ended:
             return "the worker is stopping"
         if now - self._ticked_at >= self._answer_s:
@@ -98,6 +103,8 @@ class Health:
             return "claims fail or are not answered"
         if not self._can_write:
             return "the store accepts no writes"
+        if stuck_since is not None and now - stuck_since >= self._answer_s:
+            return STUCK
         return self._obstacle
 
     async def _watch_loop(self) -> None:

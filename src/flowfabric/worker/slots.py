@@ -114,6 +114,11 @@ class Slot:
         self._threads: set[object] | None = None
         self._lingering: asyncio.TimerHandle | None = None
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the handler has neither ended nor lent the slot."""
+        return self._is_held and not self._is_over
+
     def lend(self) -> None:
         """Let other handlers use this slot until it is taken back.
 

@@ -38,7 +38,7 @@ from flowfabric.task.leases.outages import Outage
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
-from flowfabric.worker.claims import ClaimState
+from flowfabric.worker.claims import STUCK, ClaimState
 from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
@@ -72,6 +72,7 @@ RUNS_PER_SLOT: Final = 2
 
 One execution can be running its handler while the outcome of the previous execution is being committed.
 """
+SLOT_CHECKS_PER_LEASE: Final = 10
 FIRST_PAUSE_MS: Final = 100
 PAUSE_MS_MAX: Final = 5_000
 NO_KINDS: Final = frozenset({" "})
@@ -352,11 +353,11 @@ class Worker:
         topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
-        sweeps = []
+        chores = [asyncio.create_task(self._watch_slots(), name="flowfabric slots")]
         if self._sweeps_blobs and self._engine.codecs is not None:
             from flowfabric.engine.blob_sweeps import sweep_daily  # noqa: PLC0415 - imports all rules
 
-            sweeps.append(asyncio.create_task(sweep_daily(self._engine)))
+            chores.append(asyncio.create_task(sweep_daily(self._engine)))
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
         # Subscribe to new work of every kind, since handlers may be added while the worker waits.
@@ -390,10 +391,28 @@ class Worker:
                 self._watchdog.stop()
                 registration.cancel()
                 heartbeat.cancel()
-                for task in (*self._running, *self._reporting, *self._runner.cache.evicted, *sweeps):
+                for task in (*self._running, *self._reporting, *self._runner.cache.evicted, *chores):
                     task.cancel()
                 async with deadline.limit(lambda: deadline.ends_at, "closing dependencies"):
                     await self._runner.close()
+
+    async def _watch_slots(self) -> None:
+        """Note since when stopped runs have held every slot, and log that once it has lasted for a lease.
+
+        Such a run has a thread that cannot be killed, or a coroutine that outlasts its cancellation.
+        """
+        state, lease_s, logged = self._claims, self.options.lease_ttl_ms / 1_000, None
+        while True:
+            await asyncio.sleep(lease_s / SLOT_CHECKS_PER_LEASE)
+            unwinding = sum(slot.is_in_use and lease.is_interrupted for lease, slot in self._running.values())
+            if state.has_ended or unwinding + self._slots.lingering < self.options.concurrency:
+                state.stuck_since = None
+            elif state.stuck_since is None:
+                state.stuck_since = time.monotonic()
+            elif state.stuck_since != logged and time.monotonic() - state.stuck_since >= lease_s:
+                logged = state.stuck_since
+                advice = "Restart it, and give blocking calls a timeout of their own"
+                log.error("worker %s can start no run, because %s. %s", self.instance_id, STUCK, advice)
 
     def _wake_up(self) -> None:
         """Wake the worker's main loop because a slot has become free.
@@ -464,6 +483,7 @@ class Worker:
         store, a worker could claim the executions that it is already running.
         """
         pause_ms, state = FIRST_PAUSE_MS, self._claims
+        state.stuck_since = None
         try:
             while not self._stopping.is_set():
                 if state.is_failing or self._heartbeat.is_late():
