@@ -298,3 +298,19 @@ async def test_waiting_for_a_process_does_not_count_towards_the_timeout(tmp_path
         await busy.cancel()
         worker.leases[0].stop(Stop.CANCELLED)
         assert (await ended(run)).failure_reason == "attempt_timeout"
+
+
+ADOPTING = """
+import asyncio, ctypes, functools, os, psutil
+from flowfabric.task.processes import ProcessPool
+
+if prctl := getattr(ctypes.CDLL(None), "prctl", None):
+    prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: inherit orphans, as a container's first process does
+asyncio.run(ProcessPool().call(functools.partial(os.system, "sleep 100 & kill -9 $PPID; wait")))
+print([child.name() for child in psutil.Process().children() if child.name() in ("sh", "sleep")])
+"""
+
+
+@pytest.mark.subprocess
+def test_a_worker_that_inherits_orphans_reaps_the_programs_that_it_kills():
+    assert subprocess.check_output([sys.executable, "-c", ADOPTING], timeout=60) == b"[]\n"

@@ -63,6 +63,9 @@ Waiting for the pipe to close is not enough, because a forked subprocess may kee
 EXIT_S: Final = 5.0
 """How long a process that has made its last call may take to exit."""
 
+REAP_S: Final = 1.0
+"""How long to wait for the programs of a killed process. One that has changed its user survives the kill."""
+
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
 
@@ -247,6 +250,8 @@ class _Process:
     def close(self) -> None:
         self.kill()
         self._process.join()
+        if self._process.pid is not None and not self._pipe.closed:
+            _reap_group(self._process.pid)
         self._pipe.close()
         self._lifeline.close()
         self._kill_at_exit.cancel()
@@ -257,6 +262,15 @@ def _kill_group(pid: int) -> None:
         # The process group may not exist yet, or may be gone.
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
+
+
+def _reap_group(pid: int) -> None:
+    """Collect a killed group's orphans, which the worker inherits if it is a container's first process."""
+    deadline = time.monotonic() + REAP_S
+    with suppress(ChildProcessError):
+        while time.monotonic() < deadline:
+            if not os.waitpid(-pid, os.WNOHANG)[0]:
+                time.sleep(0.005)
 
 
 # Code that runs in the pool process
