@@ -47,6 +47,7 @@ from flowfabric.task.stored_errors.exceptions import (
 )
 from flowfabric.util import django_support
 from flowfabric.util.forks import STOP_SIGNALS, close_in_children, default_signals_in_children
+from flowfabric.util.sentry_scopes import fork_scopes
 
 if TYPE_CHECKING:
     from logging import LogRecord
@@ -348,6 +349,7 @@ def _answer(
             try:
                 if isinstance(function, BaseException):
                     raise function
+                fork_scopes()
                 logs, in_trace, carried, locale = ForkingPickler.loads(call_context)
                 django_support.activate_locale(locale)
                 stack.enter_context(in_trace())

@@ -12,10 +12,12 @@ import gc
 import logging
 import socket
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from flowfabric.engine.outages import current_guard
+from flowfabric.util.sentry_scopes import current_scopes, use_scopes
 from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
@@ -103,7 +105,10 @@ class RunExecutor(ThreadPoolExecutor):
     def submit(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         if (run := current_guard.get()) is None:
             return self._others.submit(function, *args, **kwargs)
-        return self._runs.submit(partial(function, *args, **kwargs), run)
+        # Unlike `to_thread`, `run_in_executor` brings no context, and the thread's own outlives the run.
+        context = Context()
+        context.run(use_scopes, current_scopes())
+        return self._runs.submit(partial(context.run, function, *args, **kwargs), run)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - inherited
         self._others.shutdown(wait, cancel_futures=cancel_futures)

@@ -15,6 +15,7 @@ from flowfabric.contracts.journal import CachedEntry
 from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.engine.outages import current_guard
 from flowfabric.task.residence import PausedRun, release_journal
+from flowfabric.util.sentry_scopes import current_scopes, use_scopes
 from flowfabric.worker.journals import JournalCopy, size_of
 from flowfabric.worker.outcomes import Outcome, Released
 
@@ -93,6 +94,7 @@ class Resident:
         self._changed = asyncio.Event()
         """An event that is set when the handler is paused or has ended."""
         self._outcome: Outcome | None = None
+        self._scopes = current_scopes()
         self.leased.resident = self
         self.task = asyncio.create_task(self._run(), name=f"flowfabric {self.lease.claim.execution_id}")
         self.task.add_done_callback(lambda _: self._changed.set())
@@ -222,6 +224,7 @@ class Resident:
         if enter_span is not None:
             for context in paused.contexts:
                 context.run(enter_span)
+        use_scopes(self._scopes)  # The claim's task reports the handler's failure.
         paused.resume(lease, slot, lease.threads, new_entries)
         return True
 

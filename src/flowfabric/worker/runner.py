@@ -26,6 +26,7 @@ from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
+from flowfabric.util.sentry_scopes import SENTRY, fork_scopes
 from flowfabric.worker.cache import RunCache
 from flowfabric.worker.dependencies import Providers
 from flowfabric.worker.final_rerun import FinalReruns
@@ -205,6 +206,8 @@ class Runner:
     async def _run(self, lease: Lease, slot: Slot, ended: Ended | None) -> Outcome:
         """Run the handler, report its outcome, and let a pending rollback begin."""
         claim = lease.claim
+        if SENTRY in sys.modules:
+            fork_scopes()  # here, so that the report of a failure has what the handler has set
         bind(
             execution_id=claim.execution_id,
             execution_kind=claim.execution_kind,
