@@ -18,9 +18,10 @@ from flowfabric import Depends, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.errors import ExecutionNotFound, InvalidInput
 from flowfabric.integrations.django import asubmit, submit
 from flowfabric.integrations.django.backend import backend_of
-from flowfabric.testing import simulate
+from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.django_project import configure, tenant
 from tests.postgres import Server, server
+from tests.worker.stage import until
 
 pytestmark = pytest.mark.server
 
@@ -210,6 +211,71 @@ async def test_a_run_survives_a_restart_of_the_database_before_it(database, func
         database.stop()
         database.start()
         assert await (await ff.submit(handler)).result(30) != first
+
+
+@pytest.fixture
+def drivers(database):
+    """The driver's connections that Django opens during the test."""
+    opened = []
+
+    def note(connection, **_):
+        opened.append(connection.connection)
+
+    connection_created.connect(note)
+    yield opened
+    connection_created.disconnect(note)
+
+
+def in_step_of_branch(task: SyncTask) -> int:
+    return task.gather(backend_pid, lambda: in_step(task))[0]
+
+
+def in_step_with_provider(task: SyncTask, _: int = Depends(backend_pid)) -> int:
+    return in_step(task)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "function", [in_step, in_step_of_branch, in_step_with_provider, in_to_thread, in_sync_to_async_step]
+)
+async def test_a_crash_test_leaves_no_connection_open(drivers, ff, function):
+    assert {type(crash.result) async for crash in crash_at_each_step(ff, ff.handler(function))} == {int}
+    await until(lambda: drivers and all(driver.closed for driver in drivers))
+
+
+@pytest.mark.slow
+def test_a_crash_ends_an_open_transaction(drivers):
+    ff = sync.FlowFabric("memory://")
+
+    @ff.handler
+    def work() -> bool:
+        with transaction.atomic("own"), connections["own"].cursor() as cursor:
+            cursor.execute("SET LOCAL lock_timeout = '20s'; SELECT pg_advisory_xact_lock(1)")
+            if len(drivers) == 1:
+                sim.crash()
+        return True
+
+    with simulate(ff) as sim:
+        assert ff.submit(work).result()
+
+
+async def test_a_crash_closes_the_connection_of_a_thread_that_waits_for_a_provider(drivers, ff, sim):
+    async def crash_once(_: int = Depends(backend_pid)):
+        if len(drivers) == 1:
+            await sim.crash()
+
+    @ff.handler
+    def work(_: None = Depends(crash_once)): ...
+
+    await (await ff.submit(work)).result()
+    await until(lambda: drivers[0].closed)
+
+
+async def test_a_simulation_leaves_the_tests_own_connection_open(database, ff):
+    own, handler = await in_sync_to_async(), ff.handler(in_sync_to_async)
+    async with simulate(ff):
+        await (await ff.submit(handler)).result()
+    assert await in_sync_to_async() == own
 
 
 @pytest.mark.parametrize("function", OWN_THREADS)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-import threading
-import traceback
 from dataclasses import dataclass
 
 
@@ -51,13 +48,3 @@ class Unwinding:
     is_handler_over: bool = False
     has_held_back_branch: bool = False
     cleanup_calls_since: float | None = None
-
-
-def freeze_thread() -> None:
-    """Block an abandoned handler's thread forever, unless that would prevent the process from exiting."""
-    thread = threading.current_thread()
-    # Python joins the threads of a `ThreadPoolExecutor` at exit, even if they are daemons.
-    modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe())}
-    if thread.daemon and "concurrent.futures.thread" not in modules:
-        thread.name = "frozen by a simulated crash"
-        threading.Event().wait()

@@ -20,6 +20,7 @@ from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
+from flowfabric.reruns.crashed_threads import drop_connections
 from flowfabric.util.django_support import (
     Locale,
     activate_locale,
@@ -256,9 +257,14 @@ class HandlerThread:
         self._token = _handler_thread.set(self)
         self._context = contextvars.copy_context()
         self._in_task, self._in_thread = ContextMirror(self._context), ContextMirror(self._context)
+        owner = asyncio.current_task()
+        assert owner is not None
+        self._owner = owner
+        owner.add_done_callback(self._abandon, context=contextvars.Context())
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._owner.remove_done_callback(self._abandon)
         _handler_thread.reset(self._token)
         self._jobs.put(None)
         self.is_closed = True
@@ -309,6 +315,11 @@ class HandlerThread:
         job, finished = _job(isolated_context(), call)
         self._jobs.put(job)
         return finished
+
+    def _abandon(self, _: object) -> None:
+        """End the thread after a simulated crash, which ends the task without leaving the block."""
+        self._jobs.put(drop_connections)
+        self._jobs.put(None)
 
     def _work(self) -> None:
         while job := self._jobs.get():

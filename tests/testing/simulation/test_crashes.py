@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
-from flowfabric.reruns.interrupts import freeze_thread
+from flowfabric.reruns.crashed_threads import freeze_thread
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.simulations import START
 from tests.worker.stage import until

@@ -11,13 +11,15 @@ import asyncio
 import ctypes
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper, active_branch
+from flowfabric.reruns.crashed_threads import own_connections
 from flowfabric.reruns.task_factory import new_task
+from flowfabric.util.django_support import close_connections, is_django_ready
 from flowfabric.worker.isolation import isolation_here
 
 if TYPE_CHECKING:
@@ -131,6 +133,28 @@ def freezable_tasks() -> Iterator[None]:
         yield
     finally:
         loop.set_task_factory(previous)
+
+
+@asynccontextmanager
+async def closing_shared_connections() -> AsyncIterator[None]:
+    """Close Django's connections in the thread of ``sync_to_async`` after the block, unless it had some.
+
+    That thread outlives every simulated worker, and the test's own code may use it too.
+    """
+
+    async def in_shared_thread(function: Callable[[], object]) -> object:
+        thread = sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor
+        with suppress(TimeoutError):  # The thread may hang, or be running the test.
+            return await asyncio.wait_for(asyncio.wrap_future(thread.submit(function)), UNWINDING_S)
+        return None
+
+    has_thread = is_django_ready() and "asgiref.sync" in sys.modules
+    had_none = has_thread and await in_shared_thread(own_connections) == []
+    try:
+        yield
+    finally:
+        if had_none:
+            await in_shared_thread(close_connections)
 
 
 class _Freezable(CoroutineWrapper):

@@ -31,7 +31,7 @@ from flowfabric.engine.engine import CoreHandler, Engine
 from flowfabric.engine.event_loop import BaseEngine
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.reruns.interrupts import freeze_thread
+from flowfabric.reruns.crashed_threads import freeze_thread
 from flowfabric.stores.urls import store_for
 from flowfabric.task.process_setup import preparing
 from flowfabric.testing.clock import ClockedStore, ManualClock
@@ -40,6 +40,7 @@ from flowfabric.testing.simulation.activity import Activity
 from flowfabric.testing.simulation.answers import AutoResponder, open_waits
 from flowfabric.testing.simulation.crashes import (
     SimulatedWorker,
+    closing_shared_connections,
     current_worker,
     freezable_tasks,
     freeze_if_dead,
@@ -225,6 +226,7 @@ class Simulation:
             self.engine = cast("Engine", engine)
             self._responder = AutoResponder(lambda: self.engine, app.namespace)
             self._activity.watch(engine.notifier)
+            await exits.enter_async_context(closing_shared_connections())
             exits.enter_context(freezable_tasks())
             exits.callback(self._release_apps)
             await self._adopt(app)
