@@ -133,7 +133,10 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     carried_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
     """The tags, such as a tenant, whose values must be equal for ``overlap`` to return another execution."""
     submitted_by: ExecutionId | None = None
-    """The execution whose handler submits this one. ``overlap`` ignores that execution."""
+    """The execution whose handler submits this one. ``overlap`` ignores that execution.
+
+    A store at its memory limit accepts such a submission.
+    """
     is_detached_child: bool = False
     """Whether the execution is a detached child of ``submitted_by``, which even a closed lane accepts."""
     inherited_fields: Annotated[tuple[Name, ...], Meta(max_length=16)] = ()

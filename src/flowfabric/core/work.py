@@ -206,6 +206,7 @@ class Work:
         "appends",
         "envelope",
         "events",
+        "is_new_work",
         "now",
         "presented_lease_id",
         "presented_writes",
@@ -220,6 +221,8 @@ class Work:
         self._set = working_set
         self.envelope = envelope
         self.now = working_set.now
+        self.is_new_work = False
+        """Whether a store at its memory limit refuses these changes. The engine sets it after the rule."""
         self.presented_lease_id = ""
         """The id of the lease whose fencing token came with the command, or an empty string.
 

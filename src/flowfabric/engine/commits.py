@@ -110,6 +110,7 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
     for work in changing:
         final |= work.writes
         read |= work.reads
+        commit.has_new_work |= work.is_new_work
         commit.events += work.events
         commit.appends += work.appends
         # Keep only the last trim request for each stream, since it accounts for all earlier appends.

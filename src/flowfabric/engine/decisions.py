@@ -18,6 +18,7 @@ from flowfabric.core.registry import RULES, no_reads
 from flowfabric.core.rules.shared.fencing import keys_of_writes
 from flowfabric.core.work import Missing, Work
 from flowfabric.engine.commits import apply_rule
+from flowfabric.engine.new_work import SUBMITTING, is_new_work
 
 if TYPE_CHECKING:
     import asyncio
@@ -181,6 +182,8 @@ def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
     except Exception as refusal:  # noqa: BLE001 - a faulty rule must not fail the other commands of the batch
         work.discard()
         request.answer = refusal
+    if type(request.command) in SUBMITTING:
+        work.is_new_work = is_new_work(request.command, work, working_set)
     working_set.absorb(work)
     return ()
 

@@ -36,7 +36,7 @@ from flowfabric.engine.operations.events import Subscribing
 from flowfabric.engine.operations.overlap import with_overlaps
 from flowfabric.engine.operations.registry import OPERATIONS, operation_for
 from flowfabric.engine.operations.submission_lists import execute_in_lock_order, lockable_submissions
-from flowfabric.engine.outages import OUTDATED
+from flowfabric.engine.outages import OUTDATED, current_guard
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
 
@@ -241,7 +241,7 @@ class Engine(Subscribing, BaseEngine):
 
     async def now(self) -> int:
         """Return the time on the store's clock, in milliseconds."""
-        if (guard := self._guard()) is not None:
+        if (guard := current_guard.get()) is not None and guard.covers(self):
             return await guard.repeat(lambda _: self._now())
         return await self._now()
 

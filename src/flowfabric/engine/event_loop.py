@@ -15,6 +15,10 @@ import time
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
+from msgspec.structs import replace
+
+from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.outages import FaultLog, OutageGuard, current_guard, is_outage
 from flowfabric.errors import Unavailable
@@ -26,6 +30,8 @@ if TYPE_CHECKING:
     from flowfabric.engine.layers import EntryPoint, Layer
 
 T = TypeVar("T")
+
+_SUBMISSIONS: Final = frozenset({CreateExecutionArgs, SubmitFlowArgs})
 
 POLL_S: Final = 1.0
 """The interval at which a waiting caller checks that the owning loop is still running."""
@@ -219,7 +225,11 @@ class BaseEngine(ABC):
             Contention: other writers kept changing the same records; try again.
             StoreError: the store failed. Retry with the same ``request_id``.
         """
-        if request_id is None and (guard := self._guard()) is not None:
+        is_submission = type(command) in _SUBMISSIONS
+        guard = current_guard.get() if request_id is None or is_submission else None
+        if guard is not None and is_submission:
+            command = _with_submitter(command, guard.submitter_id)
+        if guard is not None and request_id is None and guard.covers(self):
             return await guard.repeat(
                 lambda same_id: self.execute(command, request_id=same_id, namespace=namespace, actor=actor)
             )
@@ -244,8 +254,11 @@ class BaseEngine(ABC):
         Raises:
             InvalidInput: a request id or the actor is invalid; nothing was sent.
         """
-        if request_ids is None and (guard := self._guard()) is not None:
-            return await self._execute_many_guarded(guard, commands, namespace, actor)
+        if (guard := current_guard.get()) is not None:
+            if not _SUBMISSIONS.isdisjoint(map(type, commands)):
+                commands = [_with_submitter(command, guard.submitter_id) for command in commands]
+            if request_ids is None and guard.covers(self):
+                return await self._execute_many_guarded(guard, commands, namespace, actor)
         if (elsewhere := self._owner_elsewhere()) is not None:
             return await elsewhere.carry(
                 lambda: self.execute_many(commands, request_ids=request_ids, namespace=namespace, actor=actor)
@@ -253,14 +266,6 @@ class BaseEngine(ABC):
         return await self._entry_point.execute_many(
             commands, request_ids=request_ids, namespace=namespace, actor=actor
         )
-
-    def _guard(self) -> OutageGuard | None:
-        """Return the ``OutageGuard`` that retries the calling handler's commands during an outage.
-
-        Returns None outside a handler, or if the guard does not cover calls to this engine.
-        """
-        guard = current_guard.get()
-        return guard if guard is not None and guard.covers(self) else None
 
     async def _execute_many_guarded(
         self, guard: OutageGuard, commands: Sequence[Command[T]], namespace: str | None, actor: str
@@ -287,3 +292,13 @@ class BaseEngine(ABC):
             return [results[index] for index in range(len(commands))]
 
         return await guard.repeat(send)
+
+
+def _with_submitter(command: Any, execution_id: str) -> Any:
+    """Name the execution whose handler sends a submission, which makes it part of accepted work."""
+    if type(command) is SubmitFlowArgs:
+        members = tuple(_with_submitter(member, execution_id) for member in command.executions)
+        return replace(command, executions=members)
+    if type(command) is CreateExecutionArgs and command.submitted_by is None:
+        return replace(command, submitted_by=execution_id)
+    return command

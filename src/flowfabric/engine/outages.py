@@ -64,6 +64,11 @@ def may_pass(error: BaseException) -> bool:
     return is_outage(error) or getattr(error, "retryable", False)
 
 
+def is_full_for_all(error: BaseException) -> bool:
+    """Return whether the store has no room even for accepted work, as when its disk is full."""
+    return isinstance(error, errors.StoreFull) and error.details.get("refused") != "new_work"
+
+
 def is_locked(result: object) -> bool:
     """Return whether a command was refused because an application's open transaction holds its record."""
     return isinstance(result, errors.Contention) and "locked" in result.details

@@ -8,6 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
+from flowfabric.engine.outages import is_full_for_all
 from flowfabric.stores.base import Commit
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ PATIENCE_S: Final = 1.5
 A commit that takes longer keeps running, so that the next readiness request can use its result.
 """
 FULL_S: Final = 10.0
-"""How long the store is considered full after a ``StoreFull`` error.
+"""How long the store is considered full after it had no room even for accepted work.
 
 A test commit cannot detect this condition, because an empty commit may succeed on a full store.
 """
@@ -54,7 +55,7 @@ class CommitCheck:
         """Record a request's error. After a store error, earlier commits no longer prove that writes work."""
         if isinstance(error, errors.StoreError):
             self._proven_until = 0.0
-        if isinstance(error, errors.StoreFull):
+        if is_full_for_all(error):
             self._full_until = monotonic() + FULL_S
 
     def close(self) -> None:

@@ -88,6 +88,8 @@ class Commit(msgspec.Struct, gc=False):
     """The queue reads (``Take``) to perform in the same round trip as the commit. The store may skip them."""
     taken: list[Taken] = []
     """The results of the queue reads in ``takes``. The store fills in this list."""
+    has_new_work: bool = False
+    """Whether a store at its memory limit refuses the commit; see ``engine/new_work.py``."""
 
 
 class Conflict(Exception):

@@ -13,12 +13,11 @@ import uvloop
 
 from flowfabric import errors
 from flowfabric.core.events import Family
-from flowfabric.core.records import ExecutionResult, PastAttempt, PendingRelease
+from flowfabric.core.records import ExecutionResult
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.notifications import MISSED_NOTICES_MAX
-from flowfabric.stores.valkey.records import frees_memory
 from flowfabric.testing import dump
 from tests.stores.builders import (
     commit,
@@ -175,24 +174,15 @@ class TestFullMemory:
         store = await open_store(spare)
         await store.commit(creation(counter()))
         spare.configure("maxmemory", "1")
+        submission = creation(payload())
+        submission.has_new_work = True
         with pytest.raises(errors.StoreFull, match="Raise maxmemory"):
-            await store.commit(creation(payload()))
+            await store.commit(submission)
         assert await version_of(store, payload().key) == 0
         await increment(store, counter().key)
         result = ExecutionResult(execution_id=execution_id(), generation=0, data=b"result")
         await store.commit(creation(result))
         assert await record_of(store, result.key) == result
-
-    def test_the_end_of_work_under_a_quota_frees_memory(self) -> None:
-        assert frees_memory(
-            creation(PendingRelease(execution_id=execution_id(), quota_policy_id="q", round=1, due_at=0))
-        )
-
-    def test_a_commit_that_adds_lasting_data_does_not_free_memory(self) -> None:
-        change = Change(counter().key, 7, counter())
-        assert frees_memory(commit(changes=[change, Change(f"{PastAttempt.KIND}/x", 0, None)]))
-        assert not frees_memory(creation(payload()))
-        assert not frees_memory(commit(changes=[change], appends=[Frame(STREAM, 1, 0, b"")]))
 
 
 class TestReplicas:

@@ -15,6 +15,7 @@ from flowfabric import errors
 FUNCTION_MISSING: Final = "ERR Function not found"
 LIBRARY_EXISTS: Final = "already exists"
 NOT_ALLOWED: Final = "NOPERM"
+OUT_OF_MEMORY: Final = "OOM"
 
 _TRY_AGAIN: Final = (
     "Nothing was changed. Check that the server is running and accepts writes, then try again."

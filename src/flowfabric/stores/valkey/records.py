@@ -8,18 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.core.records import (
-    EscrowShare,
-    Execution,
-    ExecutionResult,
-    Key,
-    Message,
-    PastAttempt,
-    PendingRelease,
-    decode_record,
-    encode_record,
-    kind_of,
-)
+from flowfabric.core.records import Execution, Key, decode_record, encode_record, kind_of
 from flowfabric.core.work import Frame
 from flowfabric.stores.base import Commit
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
@@ -33,14 +22,6 @@ if TYPE_CHECKING:
     from flowfabric.stores.clock import StoreClock
     from flowfabric.stores.valkey.keys import Keys
     from flowfabric.stores.valkey.settings import Settings
-
-ENDING_KINDS: Final = frozenset(
-    {PastAttempt.KIND, ExecutionResult.KIND, Message.KIND, PendingRelease.KIND, EscrowShare.KIND}
-)
-"""The kinds of record that are created when work finishes.
-
-They may be written even if the server is out of memory, because finishing work eventually frees memory.
-"""
 
 Argument = str | bytes | int
 Entry = tuple[bytes, list[bytes]]
@@ -153,19 +134,7 @@ def commit_call(
         *(command[1] for command in sets),
         *(command[1] for command in removals[len(deleted) :]),
     }
-    return "commit_when_full" if frees_memory(commit) else "commit", keys, [encode(plan), *data]
-
-
-def frees_memory(commit: Commit) -> bool:
-    """Return whether a commit is allowed when the server is out of memory.
-
-    It is allowed if it appends no frames and creates only records in ``ENDING_KINDS``. Leases must still be
-    renewed and work must still finish, or memory would never be freed.
-    """
-    new = {
-        change.record.KIND for change in commit.changes if not change.version and change.record is not None
-    }
-    return new <= ENDING_KINDS and not commit.appends
+    return "commit" if commit.has_new_work else "commit_when_full", keys, [encode(plan), *data]
 
 
 def entry_data(entry: Entry) -> bytes:

@@ -29,6 +29,7 @@ from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.errors import OUT_OF_MEMORY
 from flowfabric.stores.valkey.event_relay import EventRelay
 from flowfabric.stores.valkey.keys import (
     SCOPE_END,
@@ -437,9 +438,15 @@ class ValkeyStore(PackedLog):
         )
         takes = [queues.take_call(shard, take) for take in commit.takes]
         wait = wait_commands(self.settings)
-        [done, *answer], *replies = await self._client.invoke(
-            shard.slot, function, keys, arguments, *wait, optional=takes
-        )
+        try:
+            [done, *answer], *replies = await self._client.invoke(
+                shard.slot, function, keys, arguments, *wait, optional=takes
+            )
+        except errors.StoreFull as error:
+            if commit.has_new_work and str(error.__cause__).startswith(OUT_OF_MEMORY):
+                await self._require_absent(commit)
+                error.details["refused"] = "new_work"
+            raise
         if not done:
             self.statistics.conflicts += 1
             changed = {keys[number - 1] for number in answer}
@@ -454,6 +461,16 @@ class ValkeyStore(PackedLog):
         require_confirmed(replies[: len(wait)], self.settings)
         commit.taken = list(map(queues.taken, replies[len(wait) :]))
         return version
+
+    async def _require_absent(self, commit: Commit) -> None:
+        """Raise ``Conflict`` if a record that a commit creates exists, as it does for a repeated submission.
+
+        A server at its memory limit refuses a commit without comparing any version.
+        """
+        loaded = await self.load(change.key for change in commit.changes if not change.version)
+        if existing := frozenset(key for key, version, _ in loaded.rows if version):
+            self.statistics.conflicts += 1
+            raise Conflict(existing)
 
     async def confirm(self, shard: int) -> None:
         if wait := wait_commands(self.settings):

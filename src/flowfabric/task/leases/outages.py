@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from flowfabric import errors
 from flowfabric.engine.ids import new_uuid4
-from flowfabric.engine.outages import QUIET_S
+from flowfabric.engine.outages import QUIET_S, is_full_for_all
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -38,11 +38,11 @@ class Outage:
 
     @property
     def is_full(self) -> bool:
-        """Whether a call is waiting because the store is full.
+        """Whether a call is waiting because the store has no room even for accepted work.
 
         If so, the worker could not record the results of any newly claimed work.
         """
-        return any(isinstance(error, errors.StoreFull) for error in self._waiting.values())
+        return any(map(is_full_for_all, self._waiting.values()))
 
     def begin(self, waiter: object, error: Exception) -> None:
         """Record that a call is waiting for the store because of this error."""
