@@ -273,3 +273,14 @@ def test_a_result_that_cannot_be_stored_is_not_signalled_as_a_success():
     backend.signals.task_finished.connect(listen)
     finish(result := tasks.task(too_large).enqueue())
     assert [status for one, status in heard if one == result.id] == [result.status] == ["FAILED"]
+
+
+def test_a_task_of_a_retired_queue_runs_and_is_found_but_no_new_one_is_accepted(monkeypatch):
+    result = tasks.task(divide).using(queue_name="retired").enqueue(6, by=3)
+    monkeypatch.setitem(tasks.task_backends.settings["default"], "QUEUES", ["default"])  # for new threads
+    monkeypatch.setattr(tasks.task_backends["default"], "queues", {"default"})
+    finish(result, lanes=("retired",))
+    found = tasks.default_task_backend.get_result(result.id)
+    assert (found.return_value, found.task.queue_name) == (2, "retired")
+    with pytest.raises(Exception, match="'retired' is not valid"):
+        found.task.enqueue(6, by=3)

@@ -11,7 +11,7 @@ import sys
 import threading
 import traceback
 from contextvars import copy_context
-from dataclasses import replace
+from dataclasses import fields, replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypedDict
@@ -238,8 +238,8 @@ class FlowFabricBackend(BaseTaskBackend):
             base.TASK_MIN_PRIORITY, min(info.priority + base.TASK_MIN_PRIORITY, base.TASK_MAX_PRIORITY)
         )
         result = base.TaskResult(
-            task=_tasks[view.execution_kind].using(
-                backend=self.alias, queue_name=info.lane_id, priority=priority
+            task=_as_accepted(
+                _tasks[view.execution_kind], backend=self.alias, queue_name=info.lane_id, priority=priority
             ),
             id=result_id,
             status=base.TaskResultStatus[statuses.get(view.public_state, "READY")],
@@ -351,6 +351,14 @@ def _storable(ff: FlowFabric, value: Any) -> Any:
             data, _ = ff._portal.call(partial(codecs.encode, data, encoding))  # noqa: SLF001
         require_size(data, RESULT_BYTES_MAX, "the result")
     return value
+
+
+def _as_accepted(task: base.Task, **changes: object) -> base.Task:
+    """Copy a task with changes. ``using`` would validate it as new work, and refuse a retired queue."""
+    accepted = object.__new__(type(task))
+    for field in fields(task):
+        object.__setattr__(accepted, field.name, changes.get(field.name, getattr(task, field.name)))
+    return accepted
 
 
 def _with_value(result: base.TaskResult, value: Any) -> base.TaskResult:
