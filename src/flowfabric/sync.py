@@ -28,6 +28,7 @@ from flowfabric.client.sync.schedules import Schedule
 from flowfabric.client.transactions import SyncTransaction
 from flowfabric.errors import FlowFabricError, UnusableConnection
 from flowfabric.util.arguments import require_one_input
+from flowfabric.util.django_support import task_backend_of
 from flowfabric.worker.shutdown import SIGNALS
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ class FlowFabric(HandlerRegistry):
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
         self._app = self._inner = AsyncFlowFabric(url, **options)
-        self._portal = Portal(self.start)
+        self._portal = Portal(self.start, self._start_on_first_use)
+        self._is_kept_started = False
         super().__init__(self._app.handlers)
         self._carried = self._app._carried  # noqa: SLF001 - the two apps are one to their users
         self.url = self._app.url
@@ -150,6 +152,7 @@ class FlowFabric(HandlerRegistry):
         Raises:
             RuntimeError: the app is not started; use ``with``.
         """
+        self._start_on_first_use()
         if not self._portal.is_open:
             raise RuntimeError(NOT_STARTED)
         return Engine(self._portal, lambda: self._app.engine)
@@ -180,10 +183,33 @@ class FlowFabric(HandlerRegistry):
         """
         self._portal.require_outside()
         try:
-            if self._portal.is_running:
+            if self._portal.is_running and self._portal.has_users:
                 self._portal.call(self._app.stop)
         finally:
             self._portal.close()
+            self._is_kept_started &= self._portal.has_users
+
+    def _start_on_first_use(self) -> None:
+        """Start an app that is not running if Django's settings name it, since a view cannot use ``with``."""
+        if self._app._engines.find() is not None:  # noqa: SLF001
+            return
+        with self._portal.start_lock:  # Another thread's first use may be starting the app.
+            is_unused = not self._portal.has_users
+        if is_unused and task_backend_of(self) is not None:
+            self._keep_started()
+
+    def _keep_started(self) -> None:
+        """Start the app without background duties until ``_stop_keeping``, unless that has been done."""
+        with self._portal.start_lock:
+            if not self._is_kept_started:
+                self.start(scanners=False)
+                self._is_kept_started = True
+
+    def _stop_keeping(self) -> None:
+        with self._portal.start_lock:
+            was_kept, self._is_kept_started = self._is_kept_started, False
+        if was_kept:
+            self.stop()
 
     def __enter__(self) -> Self:
         self.start()
@@ -270,6 +296,7 @@ class FlowFabric(HandlerRegistry):
 
     def flow_run(self, flow_id: str) -> FlowRun:
         """Return a handle to a flow that this or another process has submitted."""
+        self._start_on_first_use()
         return FlowRun(self._portal, self._app.flow_run(flow_id))
 
     def within(self, connection: PlainConnection) -> SyncTransaction:
@@ -280,6 +307,7 @@ class FlowFabric(HandlerRegistry):
         Raises:
             UnusableConnection: the connection is async, or cannot be used with the app's store.
         """
+        self._start_on_first_use()
         transaction: object = self._app.within(connection)
         if not isinstance(transaction, SyncTransaction):
             raise UnusableConnection("flowfabric.sync needs a synchronous connection, but got an async one.")
@@ -299,6 +327,7 @@ class FlowFabric(HandlerRegistry):
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
         """Return a handle to the execution with the given id or idempotency key, submitted by any process."""
+        self._start_on_first_use()
         return Run(
             self._portal,
             self._app.run(execution_id, idempotency_key=idempotency_key, result_type=result_type),
@@ -320,6 +349,7 @@ class FlowFabric(HandlerRegistry):
         If ``of`` is a person's name, list only the approvals that this person can answer and has not
         answered.
         """
+        self._start_on_first_use()
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def declarations(self, kind: str | None = None) -> list[Declaration]:
@@ -361,10 +391,12 @@ class FlowFabric(HandlerRegistry):
 
     def budget(self, name: str) -> Budget:
         """Return a handle to the named budget, to read, report, release or reset usage and change limits."""
+        self._start_on_first_use()
         return Budget(self._portal, self._app.budget(name))
 
     def quota(self, name: str) -> Quota:
         """Return a handle to the named quota policy."""
+        self._start_on_first_use()
         return Quota(self._portal, self._app.quota(name))
 
     def schedule(self, name: str) -> Schedule:
@@ -427,5 +459,5 @@ def async_app_of(ff: FlowFabric) -> AsyncFlowFabric:
 
     While the async app is started, handlers can also call the synchronous methods of ``ff``.
     """
-    ff._portal.open()  # noqa: SLF001 - the class belongs to this module
+    ff._portal.keep_open()  # noqa: SLF001 - the class belongs to this module
     return ff._app  # noqa: SLF001

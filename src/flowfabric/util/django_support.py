@@ -107,6 +107,16 @@ def load_django_project() -> None:
             config.tasks_imported()
 
 
+def task_backend_of(app: object) -> Any:
+    """Return the backend in Django's ``TASKS`` that has this sync app, or None."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    if registry is None or not registry.models_ready:
+        return None
+    framework = "django.tasks" if import_module("django").VERSION >= (6, 0) else "django_tasks"
+    backends = import_module(framework).task_backends.all() if find_spec(framework) else ()
+    return next((backend for backend in backends if getattr(backend, "ff", None) is app), None)
+
+
 def active_locale() -> Locale | None:
     """Return the calling code's locale, or None if this process has not set Django up."""
     if not is_django_ready():

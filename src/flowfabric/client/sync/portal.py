@@ -42,11 +42,18 @@ class Portal:
     Args:
         start_again: a function that reopens the portal and restarts the code in its loop, in a process that
             was forked while the portal was open. Without it, calls in such a process are rejected.
+        before_call: a function that runs in the calling thread before each call, and may open the portal.
+
+    Attributes:
+        start_lock: a lock for ``before_call``, which a forked process gets anew.
     """
 
-    def __init__(self, start_again: Callable[[], None] | None = None) -> None:
-        self._start_again = start_again
-        self._lock = threading.RLock()
+    def __init__(
+        self, start_again: Callable[[], None] | None = None, before_call: Callable[[], None] = lambda: None
+    ) -> None:
+        self._start_again, self._before_call = start_again, before_call
+        self._is_kept_open = False
+        self._lock, self.start_lock = threading.RLock(), threading.RLock()
         self._users = 0
         self._thread: threading.Thread | None = None
         self._owner: OwnerLoop | None = None
@@ -61,6 +68,18 @@ class Portal:
     def is_running(self) -> bool:
         """Whether the loop's thread is running in this process."""
         return self._thread is not None
+
+    @property
+    def has_users(self) -> bool:
+        """Whether an ``open`` of this process has not been followed by a completed ``close``."""
+        return self._users > self._is_kept_open
+
+    def keep_open(self) -> None:
+        """Run the event loop until the process ends, without counting as a user."""
+        with self._lock:
+            if not self._is_kept_open:
+                self.open()
+                self._is_kept_open = True
 
     def open(self) -> None:
         """Start the event loop, or increase its use count if it is already running."""
@@ -77,14 +96,17 @@ class Portal:
     def close(self) -> None:
         """Stop the event loop if ``close`` has now been called as many times as ``open``."""
         with self._lock:
-            self._users = max(0, self._users - 1)
-            if self._users or self._owner is None:
-                return
-            thread, self._thread = self._thread, None
-            owner, self._owner = self._owner, None
-            if thread is not None:
-                owner.loop.call_soon_threadsafe(owner.loop.stop)
-                thread.join()
+            try:
+                if self._users > 1 or self._is_kept_open or self._owner is None:
+                    return
+                thread, self._thread = self._thread, None
+                owner, self._owner = self._owner, None
+                if thread is not None:
+                    owner.loop.call_soon_threadsafe(owner.loop.stop)
+                    thread.join()
+            finally:
+                # Count last: a thread that the loop waits for must not try to open the portal meanwhile.
+                self._users -= self.has_users
 
     def _run(self, running: threading.Event) -> None:
         with asyncio.Runner() as runner:  # closing the runner cancels the remaining tasks
@@ -102,8 +124,9 @@ class Portal:
 
         The next call restarts the loop.
         """
-        self._lock = threading.RLock()
+        self._lock, self.start_lock = threading.RLock(), threading.RLock()
         self._users, self._thread = 0, None
+        self._is_kept_open = False
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine in the loop and return its result.
@@ -134,6 +157,7 @@ class Portal:
         self.require_outside()
         if self._thread is None and self._owner is not None and self._start_again is not None:
             self._start_in_this_process(self._start_again)
+        self._before_call()
         owner = self._owner
         if owner is None:
             raise RuntimeError(NOT_STARTED)

@@ -69,7 +69,6 @@ class TaskArguments(TypedDict):
 
 # Django creates a backend object per thread. These globals are shared, so a process opens each store once.
 _apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
-_started: Final[set[FlowFabric]] = set()
 _tasks: Final[dict[str, base.Task]] = {}
 _undeclared_queues: Final[set[str]] = set()
 _lock: Final = threading.RLock()
@@ -123,18 +122,13 @@ class FlowFabricBackend(BaseTaskBackend):
 
         The store is not opened earlier, because a web server may not have forked its processes yet.
         """
-        with _lock:
-            if self.ff not in _started and not self._is_simulated:
-                self.ff.start(scanners=False)
-                _started.add(self.ff)
+        if not self._is_simulated:
+            self.ff._keep_started()  # noqa: SLF001
         return self.ff
 
     def stop(self) -> None:
         """Close the store. Web processes need not call this, because enqueued tasks are already committed."""
-        with _lock:
-            if self.ff in _started:
-                _started.remove(self.ff)
-                self.ff.stop()
+        self.ff._stop_keeping()  # noqa: SLF001
 
     def validate_task(self, task: base.Task) -> None:
         """Validate a task and register its handler. Django calls this when the task is declared."""
