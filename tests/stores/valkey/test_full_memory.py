@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from flowfabric import Batch, Every, FlowFabric, Task, errors, sync
+from flowfabric.contracts.deletions import DeleteFlowArgs
 from flowfabric.contracts.flows import CreateFlowArgs
 from flowfabric.engine.ids import new_execution_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
@@ -214,7 +215,7 @@ async def test_an_operator_can_empty_it_by_filter(ff, set_full):
         set_full()
         await ff.drain_lane("default")
         await ff.runs(kind="count").cancel()
-        await submitted["flow"].delete()
+        await ff.engine.execute(DeleteFlowArgs(flow_id=submitted["flow"].flow_id))
         await ff.runs(kind="count").delete()
         assert await ff.runs().count() == 0
 
