@@ -17,7 +17,7 @@ import logging
 import signal
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
 from flowfabric.client.registry import HandlerRegistry
@@ -54,6 +54,9 @@ __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota",
 R = TypeVar("R")
 In = TypeVar("In")
 
+_OPENING_WAIT_S: Final = 10.0
+"""How long a call waits for ``on_start`` functions. It then proceeds, because they may be waiting for it."""
+
 log = logging.getLogger("flowfabric.worker")
 
 
@@ -68,7 +71,7 @@ class FlowFabric(HandlerRegistry):
     def __init__(self, url: str | None = None, **options: Any) -> None:
         self._app = self._inner = AsyncFlowFabric(url, **options)
         self._portal = Portal(self.start, self._start_on_first_use)
-        self._is_kept_started = False
+        self._is_kept_started = self._is_opening = False
         super().__init__(self._app.handlers)
         self._carried = self._app._carried  # noqa: SLF001 - the two apps are one to their users
         self.url = self._app.url
@@ -191,9 +194,13 @@ class FlowFabric(HandlerRegistry):
 
     def _start_on_first_use(self) -> None:
         """Start an app that is not running if Django's settings name it, since a view cannot use ``with``."""
-        if self._app._engines.find() is not None:  # noqa: SLF001
+        engines, lock = self._app._engines, self._portal.start_lock  # noqa: SLF001
+        # Wait for another thread's first use, since this call may need the budgets of its `on_start`.
+        if self._is_opening and not engines.is_kept_open() and lock.acquire(timeout=_OPENING_WAIT_S):
+            lock.release()
+        if engines.find() is not None:
             return
-        with self._portal.start_lock:  # Another thread's first use may be starting the app.
+        with lock:
             is_unused = not self._portal.has_users
         if is_unused and task_backend_of(self) is not None:
             self._keep_started()
@@ -202,7 +209,11 @@ class FlowFabric(HandlerRegistry):
         """Start the app without background duties until ``_stop_keeping``, unless that has been done."""
         with self._portal.start_lock:
             if not self._is_kept_started:
-                self.start(scanners=False)
+                self._is_opening = self._app._engines.find() is None  # noqa: SLF001
+                try:
+                    self.start(scanners=False)
+                finally:
+                    self._is_opening = False
                 self._is_kept_started = True
 
     def _stop_keeping(self) -> None:

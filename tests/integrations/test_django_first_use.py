@@ -1,7 +1,8 @@
 """The app of a task backend starts on first use."""
 
 import io
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import Context
 from datetime import timedelta
 
 import pytest
@@ -99,6 +100,21 @@ def test_concurrent_first_uses_start_it_once(ff):
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(lambda _: ff.submit("mail"), range(8)))
     assert (len(starts), ff.runs().count()) == (1, 8)
+
+
+@pytest.mark.realtime
+def test_a_use_during_the_start_waits_for_on_start(ff):
+    others = []
+
+    @ff.on_start
+    def declare():
+        others.append(threads.submit(Context().run, ff.submit, "mail", budgets=["tokens"]))
+        wait(others, timeout=0.3)
+        ff.create_budget("tokens", hard={"tokens": 1})
+
+    with ThreadPoolExecutor(1) as threads:
+        ff.submit("mail")
+    assert others[0].result().state() == "waiting"
 
 
 def test_it_starts_after_a_failed_start_a_stop_and_a_management_command(ff):

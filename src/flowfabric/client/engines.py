@@ -109,7 +109,7 @@ class Engines:
             Unavailable: the store is in the memory of the process that this process was forked from.
             FlowFabricError: the engine failed to start.
         """
-        if self._is_kept_open():
+        if self.is_kept_open():
             return
         for host in self._other_states() if self._is_shared() else ():
             if host.owner.is_of_another_process:
@@ -148,7 +148,7 @@ class Engines:
             starting.clear()
             _starting.reset(token)
 
-    def _is_kept_open(self) -> bool:
+    def is_kept_open(self) -> bool:
         """Return whether calls to ``start`` and ``stop`` are currently ignored.
 
         They are ignored during a simulation and inside ``on_start``.
@@ -160,7 +160,7 @@ class Engines:
 
         Do nothing if no engine is running.
         """
-        if self._is_kept_open():
+        if self.is_kept_open():
             return
         state = self._current_state()
         if state.engine is None:
