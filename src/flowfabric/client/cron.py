@@ -76,7 +76,7 @@ class Cron(When):
         tz: an IANA time zone, such as ``Europe/Berlin``.
         overlap: the policy if the previous run has not ended: ``skip`` the new run, ``queue`` it, ``cancel``
             the previous run, or ``allow`` both.
-        catch_up: which missed times (over a minute late) to run: the ``latest``, ``none`` or ``all``.
+        catch_up: which missed times (no worker for a minute) to run: the ``latest``, ``none`` or ``all``.
         jitter: the maximum delay added to the start of each run, in seconds or as a timedelta.
 
     Raises:

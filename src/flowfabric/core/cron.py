@@ -116,7 +116,21 @@ def with_run(timing: ScheduleTiming, spans: Spans, at: int) -> Spans:
     before, after = list(spans[:place]), list(spans[place:])
     first = before.pop()[0] if before and time_after(timing, before[-1][1]) == at else at
     last = after.pop(0)[1] if after and time_after(timing, at) == after[0][0] else at
-    joined = [*before, (first, last), *after]
+    return _bounded([*before, (first, last), *after])
+
+
+def without_run(timing: ScheduleTiming, spans: Spans, at: int) -> Spans:
+    """Return the ranges of scheduled times that have run, with the time ``at`` removed."""
+    parts: list[tuple[int, int]] = []
+    for first, last in spans:
+        if first <= at <= last:
+            parts += [(first, at - 1), (time_after(timing, at) or at + 1, last)]
+        else:
+            parts.append((first, last))
+    return _bounded([(first, last) for first, last in parts if first <= last])
+
+
+def _bounded(joined: list[tuple[int, int]]) -> Spans:
     if len(joined) > SPANS_MAX:
         gap = min(range(SPANS_MAX), key=lambda i: joined[i + 1][0] - joined[i][1])
         joined[gap : gap + 2] = [(joined[gap][0], joined[gap + 1][1])]

@@ -31,6 +31,16 @@ class ServedTimes(msgspec.Struct, frozen=True, gc=False):
     spans: tuple[tuple[int, int], ...]
 
 
+class UnattendedTime(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """A time that came due without a worker, and whose run has not started."""
+
+    at: int
+    execution_id: str = ""
+    """The id of its run, or an empty string while the time is queued."""
+    is_missed: bool = False
+    """Whether a worker can no longer return in time, so that ``catch_up`` decides."""
+
+
 class Schedule(Record):
     """A schedule's timing and progress.
 
@@ -68,6 +78,8 @@ class Schedule(Record):
     """
     served_by_timing: tuple[ServedTimes, ...] = ()
     """The ranges that have run under each timing, most recently used first."""
+    unattended: tuple[UnattendedTime, ...] = ()
+    """The times that ``catch_up`` may still drop, oldest first. Empty before store format 5."""
     caught_up_to: int | None = None
     """The last missed time that ``catch_up="all"`` has queued."""
     spared_id: str = ""

@@ -30,18 +30,17 @@ from flowfabric.core.records import (
     schedule_identity,
 )
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.schedules.due_times import QUEUE_MAX
+from flowfabric.core.rules.schedules.omissions import HISTORY
 from flowfabric.core.rules.schedules.served import unserved_times
 from flowfabric.core.rules.schedules.ticks import (
-    HISTORY,
-    QUEUE_MAX,
-    still_running,
     stop,
     submit_run,
     tick,
     triggered_id,
 )
 from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.shared.scheduled_runs import tick_when_stopped
+from flowfabric.core.rules.shared.scheduled_runs import still_running, tick_when_stopped
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work

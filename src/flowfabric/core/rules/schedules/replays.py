@@ -14,8 +14,8 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.schedules import Overlap
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core.records import Blocker, RunQueue, Schedule, schedule_identity
-from flowfabric.core.rules.schedules.ticks import QUEUE_MAX, still_running
-from flowfabric.core.rules.shared.scheduled_runs import tick_when_stopped
+from flowfabric.core.rules.schedules.due_times import QUEUE_MAX
+from flowfabric.core.rules.shared.scheduled_runs import still_running, tick_when_stopped
 from flowfabric.core.rules.shared.transitions import add_blocker
 from flowfabric.core.vocabulary import BlockerKind
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.core.cron import has_run, time_after, times_not_run, with_run
+from flowfabric.core.cron import has_run, time_after, times_not_run, with_run, without_run
 from flowfabric.core.records.schedules import ServedTimes
 
 if TYPE_CHECKING:
@@ -44,6 +44,15 @@ def mark_served(schedule: Schedule, at: int) -> None:
         ranges = schedule.served + spans.popitem()[1]
         schedule.served = ((min(first for first, _ in ranges), max(last for _, last in ranges)),)
     schedule.served_by_timing = (latest, *(ServedTimes(*pair) for pair in spans.items()))
+
+
+def unmark_served(schedule: Schedule, at: int) -> None:
+    """Record that a time's run was withdrawn before it started. ``schedule`` must be an editable copy."""
+    schedule.served_by_timing = tuple(
+        ServedTimes(served.timing, spans)
+        for served in schedule.served_by_timing
+        if (spans := without_run(served.timing, served.spans, at))
+    )
 
 
 def unserved_times(schedule: Schedule, start: int, end: int) -> Iterator[int]:

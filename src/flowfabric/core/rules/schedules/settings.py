@@ -28,6 +28,7 @@ from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_ord
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
 from flowfabric.core.rules.declarations import with_binding, with_declaration
+from flowfabric.core.rules.schedules.due_times import queue_all_due_times
 from flowfabric.core.rules.schedules.manage import (
     CHANGED,
     UNCHANGED,
@@ -39,7 +40,6 @@ from flowfabric.core.rules.schedules.manage import (
 )
 from flowfabric.core.rules.schedules.ticks import (
     given_submission,
-    queue_all_due_times,
     stop,
     template_of,
     tick,

@@ -7,8 +7,6 @@ crash.
 
 from __future__ import annotations
 
-import hashlib
-from bisect import bisect_right
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -22,15 +20,12 @@ from flowfabric.contracts.schedules import (
     SCHEDULE_TAG,
     SCHEDULED_AT_TAG,
     SCHEDULED_ZONE_TAG,
-    CatchUp,
     Overlap,
     ScheduledRun,
-    ScheduleOmission,
     ScheduleUpdated,
 )
 from flowfabric.core.commands import TickScheduleArgs
-from flowfabric.core.cron import local_time, scheduled_time, time_after, times_between
-from flowfabric.core.events import Event, Family
+from flowfabric.core.cron import local_time, times_between
 from flowfabric.core.origins import scheduled_origin
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.records import (
@@ -50,48 +45,31 @@ from flowfabric.core.rules.declarations import (
     with_binding,
     with_declaration,
 )
-from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.schedules.due_times import (
+    PAGES_PER_CHANGE,
+    TIMES_PER_TICK,
+    next_decision_at,
+    queue_due_times,
+)
+from flowfabric.core.rules.schedules.jitter import time_digest
+from flowfabric.core.rules.schedules.omissions import HISTORY, MISSED, SKIPPED, omit
 from flowfabric.core.rules.schedules.served import is_served, mark_served
 from flowfabric.core.rules.shared.scheduled_runs import (
     discard_deleted,
     is_running,
     running_runs,
+    still_running,
     tick_when_stopped,
 )
 from flowfabric.core.rules.shared.transitions import start_next_replay, unblock_replay
 from flowfabric.core.rules.submissions import create_execution
-from flowfabric.core.state import is_eligible, is_terminal
-from flowfabric.core.vocabulary import BlockerKind, LeaseState
+from flowfabric.core.state import is_terminal
 from flowfabric.util.constants import DEFAULT_LANE
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from flowfabric.core.work import Work
 
-LATE_MS: Final = 60_000
-"""How overdue a scheduled time must be to count as missed."""
-CAUGHT_UP: Final = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: 1_000}
-"""The maximum number of missed runs that each catch-up policy makes up for. The most recent are chosen."""
-QUEUE_MAX: Final = 10_000
-TIMES_PER_TICK: Final = 5_000
-"""The maximum number of scheduled times that one tick handles.
-
-If more are due, another tick follows immediately.
-"""
-PAGES_PER_CHANGE: Final = 100
-"""The maximum number of batches of overdue runs that are processed when a schedule is changed or paused.
-
-Each batch covers ``TIMES_PER_TICK`` scheduled times. For a schedule that runs every minute, the limit amounts
-to a backlog of about a year.
-"""
 RUNS_PER_TICK: Final = 100
-HISTORY: Final = 10
-"""The number of recent runs and omissions stored on a schedule."""
-
-MISSED, SKIPPED = "missed", "skipped"
-NO_PROCESS_RUNNING: Final = "no worker or server was running"
-NO_WORKER: Final = "no worker took the run before"
 
 
 @rule(
@@ -132,83 +110,8 @@ def tick(work: Work, schedule: Schedule) -> None:
         # because only a new index row wakes the background duty.
         schedule.due_at = work.now - ready - also_ready
     else:
-        schedule.due_at = None if schedule.next_at is None else _with_jitter(schedule, schedule.next_at)
+        schedule.due_at = next_decision_at(schedule)
         tick_when_stopped(work, schedule)
-
-
-def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = False) -> None:
-    """Queue the runs that are due, as ``catch_up`` and ``overlap`` allow, and advance the schedule."""
-    timing = schedule.timing
-    if schedule.next_at is None or schedule.next_at > work.now:
-        return
-    times = times_between(timing, schedule.next_at, work.now, TIMES_PER_TICK)
-    late = _count_due(schedule, times, work.now - LATE_MS - 1)
-    due = len(times) if ignore_jitter else _count_due(schedule, times, work.now)
-    lost = max(0, late - CAUGHT_UP[timing.catch_up])
-    omit(work, schedule, MISSED, times[:lost], NO_PROCESS_RUNNING)
-    # The batch is full, so later runs may be due too. Only the most recent missed runs are made up for, so
-    # leave the rest of the batch to the next tick.
-    if lost and len(times) == TIMES_PER_TICK:
-        due = lost
-    schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
-    new = tuple(at for at in times[lost:due] if not is_served(schedule, at))
-    if not new:
-        return
-
-    waiting, running = schedule.queue.times, still_running(work, schedule.queue)
-    catches_up_all = timing.catch_up is CatchUp.ALL
-    # Another process may tick the schedule while the handler's workers are down. A previous run that is only
-    # waiting for a worker then indicates an outage, and does not count as an overlapping run.
-    lacks_worker = catches_up_all and any(map(_waits_for_worker, _open_runs(work, running)))
-    if lacks_worker and timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
-        waiting, kept = waiting + new, CAUGHT_UP[CatchUp.ALL]
-        omit(work, schedule, MISSED, waiting[:-kept], NO_WORKER)
-        schedule.queue, schedule.caught_up_to = RunQueue(waiting[-kept:], running), new[-1]
-        return
-    if timing.overlap is Overlap.SKIP and (running or waiting) and not (late and catches_up_all):
-        omit(work, schedule, SKIPPED, new, "the run before had not ended")
-        return
-    if timing.overlap is Overlap.CANCEL:
-        waiting = _cancel_previous(work, schedule, running)
-        running = still_running(work, schedule.queue)  # The cancellation may have started a waiting replay.
-    if catches_up_all and late:
-        schedule.caught_up_to = times[late - 1]
-    waiting += new
-    omit(work, schedule, SKIPPED, waiting[QUEUE_MAX:], f"{QUEUE_MAX} times were queued already")
-    schedule.queue = RunQueue(waiting[:QUEUE_MAX], running)
-
-
-def _open_runs(work: Work, running: Sequence[str]) -> list[Execution]:
-    return [run for run in work.read_all(Execution, running) if run is not None and not is_terminal(run)]
-
-
-def _cancel_previous(work: Work, schedule: Schedule, running: Sequence[str]) -> tuple[int, ...]:
-    """Cancel the open runs and skip the queued times. Return the missed times, which stay queued.
-
-    A run for a missed time may have begun just now, so it is spared once and gets a full period.
-    """
-    last_missed = schedule.caught_up_to if schedule.timing.catch_up is CatchUp.ALL else None
-    for execution in _open_runs(work, running):
-        is_missed = False
-        if last_missed is not None and (moment := scheduled_time(execution.tags)) is not None:
-            is_missed = round(moment.timestamp() * 1_000) <= last_missed
-        if is_missed and schedule.spared_id not in running:
-            schedule.spared_id = execution.execution_id
-            continue
-        reason = f"schedule {schedule.name!r} has begun its next run"
-        cancel(work, work.edit(execution), reason, "schedule")
-    waiting = schedule.queue.times
-    missed = 0 if last_missed is None else bisect_right(waiting, last_missed)
-    omit(work, schedule, SKIPPED, waiting[missed:], "a later time took its place")
-    return waiting[:missed]
-
-
-def queue_all_due_times(work: Work, schedule: Schedule) -> None:
-    """Queue or omit every run that is already due. Call this before changing the schedule's timing."""
-    for _ in range(PAGES_PER_CHANGE):
-        if schedule.next_at is None or schedule.next_at > work.now:
-            return
-        queue_due_times(work, schedule, ignore_jitter=True)
 
 
 def stop(work: Work, schedule: Schedule, reason: str) -> None:
@@ -219,18 +122,9 @@ def stop(work: Work, schedule: Schedule, reason: str) -> None:
         omit(work, schedule, MISSED, due, f"{reason} before the time was submitted")
     schedule.queue = replace(schedule.queue, times=())
     schedule.backfill = replace(schedule.backfill, times=())
+    schedule.unattended = ()
     schedule.next_at = schedule.due_at = None
     tick_when_stopped(work, schedule)
-
-
-def _waits_for_worker(execution: Execution) -> bool:
-    """Return whether the execution is only waiting for a worker.
-
-    This is the case if it is claimable, has lost its lease, or is blocked only because no worker can run it.
-    """
-    if execution.lease is not None:
-        return execution.lease.state is not LeaseState.HELD
-    return is_eligible(execution) or {blocker.kind for blocker in execution.blockers} == {BlockerKind.ROUTE}
 
 
 def _submit_queued(
@@ -266,6 +160,10 @@ def _submit_queued(
             omit(work, schedule, SKIPPED, (at,), str(refusal))
             continue
         mark_served(schedule, at)
+        schedule.unattended = tuple(
+            replace(one, execution_id=run.execution_id) if one.at == at and is_regular else one
+            for one in schedule.unattended
+        )
         running = (*running, run.execution_id)[-HISTORY:]
     return RunQueue(times, running), len(times) if overlaps or not running else 0
 
@@ -341,53 +239,6 @@ def submit_run(
     return run
 
 
-def omit(work: Work, schedule: Schedule, kind: str, times: Sequence[int], reason: str) -> None:
-    """Record scheduled times as missed or skipped, with the reason, and publish an event about them."""
-    if not times:
-        return
-    count, first_at, last_at = len(times), times[0], times[-1]
-    if kind == MISSED:
-        schedule.missed += count
-    else:
-        schedule.skipped += count
-    work.publish(
-        Event(
-            family=Family.EXECUTION,
-            name=f"schedule_{kind}",
-            namespace=schedule.namespace,
-            execution_id="",
-            at_ms=work.now,
-            data={
-                "schedule": schedule.name,
-                "count": count,
-                "first_at": first_at,
-                "last_at": last_at,
-                "reason": reason,
-            },
-            tags={SCHEDULE_TAG: schedule.name},
-        )
-    )
-    earlier = schedule.omissions
-    if (
-        earlier
-        and earlier[0].reason == reason
-        and time_after(schedule.timing, earlier[0].last_at) == first_at
-    ):
-        count, first_at, earlier = count + earlier[0].count, earlier[0].first_at, earlier[1:]
-    omission = ScheduleOmission(what=kind, count=count, first_at=first_at, last_at=last_at, reason=reason)
-    schedule.omissions = (omission, *earlier)[:HISTORY]
-
-
-def still_running(work: Work, queue: RunQueue) -> tuple[str, ...]:
-    """Return the ids of the queue's submitted executions that are open, or whose handler is stopping."""
-    executions = work.read_all(Execution, queue.running)
-    return tuple(
-        execution.execution_id
-        for execution in executions
-        if execution is not None and is_running(work, execution)
-    )
-
-
 def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
     """Return the template from which the schedule's runs are submitted."""
     template = work.read(ScheduleTemplate, schedule.identity)
@@ -416,27 +267,8 @@ def given_submission(template: ScheduleTemplate) -> CreateExecutionArgs:
     )
 
 
-def _count_due(schedule: Schedule, times: Sequence[int], instant: int) -> int:
-    """Return how many of the sorted ``times`` are due by ``instant``, once jitter is added to each.
-
-    Counting stops at the first time that is not due.
-    """
-    count = bisect_right(times, instant - schedule.timing.jitter_ms)
-    while count < len(times) and _with_jitter(schedule, times[count]) <= instant:
-        count += 1
-    return count
-
-
-def _with_jitter(schedule: Schedule, at: int) -> int:
-    return at + int(_digest(schedule, at), 16) % (schedule.timing.jitter_ms + 1)
-
-
 def _execution_id(schedule: Schedule, at: int, salt: str = "") -> str:
     """Return an execution id with a time-prefixed version 8 UUID, so that stores keep new ids together."""
-    digest = _digest(schedule, at, salt)
+    digest = time_digest(schedule, at, salt)
     digits = f"{at:012x}8{digest[:3]}8{digest[3:18]}"
     return f"{{fp:{partition_of(schedule.identity)}}}:{hyphenate(digits)}"
-
-
-def _digest(schedule: Schedule, at: int, salt: str = "") -> str:
-    return hashlib.sha256(f"{schedule.identity}/{at}/{salt}".encode()).hexdigest()

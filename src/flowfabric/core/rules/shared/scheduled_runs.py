@@ -28,6 +28,16 @@ def running_runs(work: Work, schedule: Schedule) -> list[Execution]:
     return [run for run in runs if run is not None and is_running(work, run)]
 
 
+def still_running(work: Work, queue: RunQueue) -> tuple[str, ...]:
+    """Return the ids of the queue's submitted executions that are open, or whose handler is stopping."""
+    executions = work.read_all(Execution, queue.running)
+    return tuple(
+        execution.execution_id
+        for execution in executions
+        if execution is not None and is_running(work, execution)
+    )
+
+
 def set_stopping(work: Work, run: Execution, handler: StoppingHandler) -> None:
     """Store the time until which a handler counts as running. ``run`` must be an editable copy."""
     others = (other for other in run.stopping if other.lease_id != handler.lease_id)

@@ -1,0 +1,65 @@
+"""Whether a schedule has a worker. Any process may tick a schedule, so a punctual tick does not show that.
+
+The commit does not check the records read here, or every heartbeat would cause a conflict.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.core.records import (
+    Execution,
+    KindWorkers,
+    Lock,
+    WorkerRegistration,
+    execution_of_ticket,
+    kind_identity,
+    worker_identity,
+)
+from flowfabric.core.rules.declarations import WORKERS_MAX
+from flowfabric.core.rules.shared.fencing import has_lost_lease
+from flowfabric.core.rules.workers import is_heartbeat_overdue
+from flowfabric.core.state import is_eligible
+from flowfabric.core.vocabulary import BlockerKind
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.core.records import Schedule
+    from flowfabric.core.work import Work
+
+FIRST_WORKERS: Final = 4
+"""The number of registrations that are loaded first. The rest are loaded only if none of these fits."""
+
+
+def are_workers_away(work: Work, schedule: Schedule, open_runs: Sequence[Execution]) -> bool:
+    """Return whether the registry shows that no worker has the schedule's handler and lane.
+
+    The registry cannot show that for a handler that was never declared, or if it lists only some workers.
+    """
+    if any(run.lease is not None and not has_lost_lease(work, run) for run in open_runs):
+        return False
+    serving = work.read_unchecked(KindWorkers, kind_identity(schedule.namespace, schedule.execution_kind))
+    if serving is None or len(serving.workers) >= WORKERS_MAX:
+        return False
+    identities = [worker_identity(schedule.namespace, one.worker_instance_id) for one in serving.workers]
+    return not any(
+        worker is not None and schedule.lane_id in worker.lanes and not is_heartbeat_overdue(work, worker)
+        for page in (identities[:FIRST_WORKERS], identities[FIRST_WORKERS:])
+        for worker in work.read_all(WorkerRegistration, page, unchecked=True)
+    )
+
+
+def waits_for_worker(work: Work, run: Execution, at_least_ms: int) -> bool:
+    """Return whether a run, or the holder of the lock that it needs, has waited that long for a worker.
+
+    It waits for a worker if it is claimable, has lost its lease, or is blocked because no worker can run it.
+    """
+    if {blocker.kind for blocker in run.blockers} == {BlockerKind.LOCK}:
+        lock = work.read_unchecked(Lock, run.lock_id)
+        if lock is not None and lock.holder:
+            run = work.read_unchecked(Execution, execution_of_ticket(lock.holder)) or run
+    if {blocker.kind for blocker in run.blockers} == {BlockerKind.ROUTE}:
+        return True
+    waited_ms = max(0, work.now - run.last_transition_at)
+    return (is_eligible(run) or has_lost_lease(work, run)) and waited_ms >= at_least_ms
