@@ -31,12 +31,8 @@ async def bed():
 
 def test_every_index_of_instants_has_a_duty():
     due = {index for index in NAMES if index.startswith("due_")}
-    assert {duty.index for duty in DUTIES} == due | {
-        RETENTION,
-        indexes.FLOW_RETENTION,
-        indexes.RETENTION_RECHECK,
-        "",
-    }
+    others = {RETENTION, indexes.FLOW_RETENTION, indexes.RETENTION_RECHECK, indexes.SCHEDULE_CLOCK, ""}
+    assert {duty.index for duty in DUTIES} == due | others
 
 
 async def test_a_duty_without_an_index_does_its_pending_work_once(bed):

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from flowfabric.contracts.schedules import (
+    BackfillScheduleArgs,
     DeclareScheduleArgs,
     DescribeScheduleArgs,
     Overlap,
@@ -47,6 +48,43 @@ async def test_no_time_runs_again_after_the_clock_was_set_back(beds):
     await bed.advance(4 * PERIOD_MS)
     runs = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
     assert [(run.scheduled_at - start) / PERIOD_MS for run in runs] == [4, 3, 2, 1]
+
+
+async def set_back(bed, instant):
+    bed.clock.now_ms = instant
+    await bed.store.set_clock_offset(0)
+    await bed.settle()
+
+
+async def test_a_schedule_that_was_created_under_a_wrong_clock_follows_the_correction(beds):
+    bed, _ = beds
+    start = bed.clock.now_ms
+    await bed.advance(1_000 * PERIOD_MS)
+    await bed.execute(scheduling(bed))
+    await set_back(bed, start)
+    await bed.advance(PERIOD_MS)
+    [run] = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs
+    assert run.scheduled_at == start + PERIOD_MS
+
+
+async def test_a_queued_time_starts_although_the_previous_run_ended_under_a_wrong_clock(beds):
+    bed, _ = beds
+    await bed.execute(scheduling(bed, overlap=Overlap.QUEUE))
+    await bed.advance(2 * PERIOD_MS)
+    [first], now = (await bed.execute(DescribeScheduleArgs(**NAMED))).runs, bed.clock.now_ms
+    bed.clock.advance(1_000 * PERIOD_MS)
+    await bed.complete(await bed.claim(first.execution_id))
+    await set_back(bed, now + 1)
+    assert (await bed.execute(DescribeScheduleArgs(**NAMED))).runs[0].scheduled_at == now
+
+
+async def test_a_corrected_clock_resumes_no_paused_schedule(beds):
+    bed, _ = beds
+    await bed.execute(scheduling(bed))
+    await bed.execute(PauseScheduleArgs(**NAMED))
+    await set_back(bed, bed.clock.now_ms - 1_000 * PERIOD_MS)
+    await bed.execute(BackfillScheduleArgs(**NAMED, start=0, end=PERIOD_MS))
+    assert (await bed.execute(DescribeScheduleArgs(**NAMED))).next_at is None
 
 
 async def test_another_namespace_cannot_prevent_a_run_by_taking_its_id():

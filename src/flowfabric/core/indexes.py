@@ -195,6 +195,7 @@ DECLARATIONS: Final = "declarations"
 
 SCHEDULES: Final = "schedules"
 DUE_SCHEDULE: Final = "due_schedule"
+SCHEDULE_CLOCK: Final = "schedule_clock"
 
 DUE_WORKER: Final = "due_worker"
 DUE_WORKER_DEATH: Final = "due_worker_death"
@@ -275,6 +276,7 @@ NAMES: Final = PRIMARY | {
     DECLARATIONS,
     SCHEDULES,
     DUE_SCHEDULE,
+    SCHEDULE_CLOCK,
     DUE_WORKER,
     DUE_WORKER_DEATH,
 }
@@ -754,6 +756,8 @@ def _schedule_rows(schedule: Schedule) -> set[IndexRow]:
     rows = {(SCHEDULES, scope, 0, f"{schedule.name} {identity}") for scope in scopes}
     if schedule.due_at is not None:
         rows.add((DUE_SCHEDULE, "", schedule.due_at, identity))
+        if schedule.clock_mark:
+            rows.add((SCHEDULE_CLOCK, "", schedule.clock_mark, identity))
     return rows
 
 

@@ -899,6 +899,7 @@ _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.FLOW_RETENTION: FlowProgress,
     indexes.SCHEDULES: Schedule,
     indexes.DUE_SCHEDULE: Schedule,
+    indexes.SCHEDULE_CLOCK: Schedule,
     indexes.FLOWS_CREATED: Flow,
     indexes.BULKS: Bulk,
     indexes.DUE_BULK: Bulk,

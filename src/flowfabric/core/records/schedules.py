@@ -67,6 +67,8 @@ class Schedule(Record):
     """The first scheduled time that has not been queued, missed or skipped."""
     due_at: int | None = None
     """The time at which the schedule next needs to be processed."""
+    clock_mark: int = 0
+    """The clock's reading on which ``next_at`` and ``due_at`` rest. It is 0 before store format 5."""
     queue: RunQueue = RunQueue()
     backfill: RunQueue = RunQueue()
     waiting_replays: tuple[str, ...] = ()

@@ -34,6 +34,7 @@ from flowfabric.engine.operations.retention_sweeps import (
     replace_earlier_dates,
     trim_command,
 )
+from flowfabric.engine.operations.schedules import rewind_schedules
 from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
@@ -156,6 +157,7 @@ _ALWAYS: Final = (
     # Submissions of `ff.within` join their locks through this duty, unless a later request comes first.
     Duty("lock_changes", indexes.DUE_LOCK, 1_000, start_lock_change, finish_lock_change),
     Duty("lock_checks", indexes.DUE_LOCK_CHECK, 60_000, finish_lock_change, is_recheck=True),
+    Duty("schedule_rewind", indexes.SCHEDULE_CLOCK, 5_000, whole=rewind_schedules),
     Duty("schedules", indexes.DUE_SCHEDULE, 1_000, _each(commands.TickScheduleArgs)),
     Duty("worker_registry_ttl_sweep", indexes.DUE_WORKER, 30_000, _each(commands.ExpireWorkerArgs)),
     Duty("worker_death", indexes.DUE_WORKER_DEATH, 5_000, _each(commands.SettleWorkerDeathArgs)),

@@ -1,20 +1,27 @@
-"""Listing schedules."""
+"""Listing schedules, and finding those that are ahead of a corrected clock."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import logging
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.schedules import ListSchedulesArgs, SchedulesPage
-from flowfabric.core.indexes import EVERYWHERE, SCHEDULES
+from flowfabric.core.commands import TickScheduleArgs
+from flowfabric.core.indexes import EVERYWHERE, SCHEDULE_CLOCK, SCHEDULES
 from flowfabric.core.records import Schedule
+from flowfabric.core.rules.schedules.clock import latest_plausible
 from flowfabric.core.rules.schedules.manage import schedule_info
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
-from flowfabric.engine.operations.lists import load_all
+from flowfabric.engine.operations.lists import LAST, index_pages, load_all
 from flowfabric.engine.operations.registry import operation
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
+
+log = logging.getLogger("flowfabric.scanners")
+
+PAGE: Final = 100
 
 
 @operation(ListSchedulesArgs)
@@ -32,3 +39,16 @@ async def list_schedules(engine: Context, args: ListSchedulesArgs, envelope: Env
         schedules=tuple(schedule_info(schedule) for schedule in schedules if not schedule.ended),
         next_cursor=format_cursor(page[-1]) if len(rows) > args.limit else None,
     )
+
+
+async def rewind_schedules(engine: Context) -> int:
+    """Tick the schedules that have read a later time than the clock shows, and return their number."""
+    store, count = engine.store, 0
+    after = (latest_plausible(await store.now()), LAST)
+    async for page in index_pages(store, SCHEDULE_CLOCK, "", PAGE, after=after):
+        ticks = [TickScheduleArgs(schedule_identity=identity) for _, identity in page]
+        for tick, result in zip(ticks, await engine.execute_unrestricted(ticks), strict=True):
+            if isinstance(result, Exception):
+                engine.fault_log.warn(log, f"schedule_rewind: {tick.schedule_identity}", result)
+        count += len(page)
+    return count

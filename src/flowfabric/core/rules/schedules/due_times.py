@@ -8,6 +8,7 @@ Its run is submitted meanwhile, because a waiting run may be the signal that sta
 from __future__ import annotations
 
 from bisect import bisect_right
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -118,17 +119,21 @@ def _advance(work: Work, schedule: Schedule, *, ignore_jitter: bool) -> tuple[li
     times = times_between(timing, schedule.next_at, work.now, TIMES_PER_TICK)
     late = count_due(schedule, times, work.now - LATE_MS - 1)
     due = len(times) if ignore_jitter else count_due(schedule, times, work.now)
-    lost = max(0, late - CAUGHT_UP[timing.catch_up])
-    omit(work, schedule, MISSED, times[:lost], NO_PROCESS_RUNNING)
+    # A time that ran before the clock was set back is not missed, so it does not count against the limit.
+    unserved = (i for i in range(late)[::-1][:TIMES_PER_TICK] if not is_served(schedule, times[i]))
+    lost = min(islice(unserved, CAUGHT_UP[timing.catch_up]), default=late)
+    dropped = times[:lost] if lost > TIMES_PER_TICK else _unserved(schedule, times[:lost])
+    omit(work, schedule, MISSED, dropped, NO_PROCESS_RUNNING)
     # The batch is full, so later runs may be due too. Only the most recent missed runs are made up for, so
     # leave the rest of the batch to the next tick.
     if lost and len(times) == TIMES_PER_TICK:
         late = due = lost
     schedule.next_at = time_after(timing, times[due - 1] if due else schedule.next_at - 1)
-    return (
-        [at for at in times[lost:late] if not is_served(schedule, at)],
-        [at for at in times[late:due] if not is_served(schedule, at)],
-    )
+    return _unserved(schedule, times[lost:late]), _unserved(schedule, times[late:due])
+
+
+def _unserved(schedule: Schedule, times: Sequence[int]) -> list[int]:
+    return [at for at in times if not is_served(schedule, at)]
 
 
 def _catch_up_all(

@@ -244,7 +244,7 @@ def _apply(
     if work.read(ScheduleTemplate, schedule.identity) != template:
         work.add(template)
     if schedule.pause_reason is None and (schedule.ended or str(old) != str(timing)):
-        schedule.next_at = time_after(timing, work.now if since is None else since)
+        schedule.next_at = time_after(timing, work.now if since is None else min(since, work.now))
     schedule.settings, schedule.timing = settings, timing
     schedule.ended, schedule.ended_at = False, None
     schedule.execution_kind = template.submission.execution_kind

@@ -45,6 +45,7 @@ from flowfabric.core.rules.declarations import (
     with_binding,
     with_declaration,
 )
+from flowfabric.core.rules.schedules.clock import follow_clock, is_ahead
 from flowfabric.core.rules.schedules.due_times import (
     PAGES_PER_CHANGE,
     TIMES_PER_TICK,
@@ -80,7 +81,11 @@ RUNS_PER_TICK: Final = 100
 def tick_schedule(work: Work, args: TickScheduleArgs) -> ScheduleUpdated:
     """Process a schedule's due runs, unless another process has already done so."""
     schedule = work.read(Schedule, args.schedule_identity)
-    if schedule is None or schedule.due_at is None or schedule.due_at > work.now:
+    if (
+        schedule is None
+        or schedule.due_at is None
+        or (schedule.due_at > work.now and not is_ahead(work, schedule))
+    ):
         return ScheduleUpdated(changed=False)
     schedule = work.edit(schedule)
     tick(work, schedule)
@@ -91,6 +96,7 @@ def tick_schedule(work: Work, args: TickScheduleArgs) -> ScheduleUpdated:
 
 def tick(work: Work, schedule: Schedule) -> None:
     """Queue and submit the due runs, and set the next tick's time. ``schedule`` must be an editable copy."""
+    follow_clock(work, schedule)
     overlaps = schedule.timing.overlap is Overlap.ALLOW
     if schedule.waiting_replays and not overlaps:
         start_next_replay(work, schedule)

@@ -44,6 +44,11 @@ def set_stopping(work: Work, run: Execution, handler: StoppingHandler) -> None:
     run.stopping = tuple(one for one in (*others, handler) if one.until > work.now)
 
 
+def tick_now(work: Work, schedule: Schedule) -> None:
+    """Make the next tick due immediately. ``schedule`` must be an editable copy."""
+    schedule.due_at, schedule.clock_mark = work.now, max(schedule.clock_mark, work.now)
+
+
 def tick_when_stopped(work: Work, schedule: Schedule) -> None:
     """Bring the next tick forward if anything waits for a handler's stop, which a dead worker never reports.
 

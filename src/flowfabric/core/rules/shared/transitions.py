@@ -53,6 +53,7 @@ from flowfabric.core.rules.shared.scheduled_runs import (
     discard_deleted,
     running_runs,
     set_stopping,
+    tick_now,
     tick_when_stopped,
 )
 from flowfabric.core.state import is_terminal
@@ -168,7 +169,7 @@ def wake_schedule(work: Work, execution: Execution) -> None:
         schedule.waiting_replays = tuple(one for one in schedule.waiting_replays if one != ended_id)
         start_next_replay(work, schedule)
         if schedule.backfill.times and not schedule.waiting_replays:
-            schedule.due_at = work.now
+            tick_now(work, schedule)
         tick_when_stopped(work, schedule)
     if schedule is not None and schedule.is_deleted:
         if not running_runs(work, schedule):
@@ -182,7 +183,7 @@ def wake_schedule(work: Work, execution: Execution) -> None:
         queue.times and execution.execution_id in queue.running
         for queue in (schedule.queue, schedule.backfill)
     ):
-        work.edit(schedule).due_at = work.now
+        tick_now(work, work.edit(schedule))
 
 
 def start_next_replay(work: Work, schedule: Schedule) -> None:
