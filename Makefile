@@ -26,7 +26,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers doors histories lower-bounds model overtaking pairs peers races soak dist lock clean
+.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers doors histories lower-bounds model outages overtaking pairs peers races soak dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -93,6 +93,9 @@ doors: $(READY) ## submit, correct, fork and merge 1,000 runs with random option
 
 histories: $(READY) ## simulate 300 random histories of corrections, forks, deletions and retention
 	@$(PY) -m tests.histories $(ARGS)
+
+outages: $(READY) ## compare schedules with a model through 144 random series of outages and clock jumps
+	@$(PY) -m tests.schedules $(ARGS)
 
 pairs: $(READY) ## cross every handler feature with retry, crash, cancel and the rest, on every store
 	@$(PY) -m tests.pairs $(ARGS)
