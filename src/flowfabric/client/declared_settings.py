@@ -112,8 +112,7 @@ class Renewals:
             async with asyncio.timeout(timeout_s):
                 for kind, handler in list(self._handlers.items()):
                     if kind not in self._of_handlers:
-                        declaration = await schedule_declaration(engine, namespace, handler)
-                        self._of_handlers[kind] = replace(declaration, declarer=self._first)
+                        await self._prepare(kind, handler)
                 # Handlers come first: the end of a handler's schedule frees its name for one from `on_start`.
                 commands: list[Declaration] = [
                     command for kind, command in self._of_handlers.items() if kind not in self._invalid
@@ -139,6 +138,15 @@ class Renewals:
                 worker_log.error("the schedule of %r is not in force: %r", command.name, result)
             if isinstance(result, errors.InvalidInput):
                 self._invalid.add(command.name)
+
+    async def _prepare(self, kind: str, handler: Handler[..., Any]) -> None:
+        """Build a handler's declaration. This calls its lock and quota key functions, which may raise."""
+        try:
+            declaration = await schedule_declaration(self._engine, self._namespace, handler)
+        except Exception as error:  # noqa: BLE001 - the other schedules must still be declared
+            worker_log.error("the schedule of %r is not in force: %r", kind, error)
+        else:
+            self._of_handlers[kind] = replace(declaration, declarer=self._first)
 
 
 def _declaration_of(creation: Creation) -> Declaration:

@@ -27,7 +27,7 @@ from flowfabric.contracts.schedules import (
     ScheduleTiming,
     TriggerScheduleArgs,
 )
-from flowfabric.core.cron import local_time
+from flowfabric.core.cron import for_display, local_time
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.projection import project
 from flowfabric.handlers.overlap import require_queued
@@ -86,7 +86,7 @@ class ScheduleView(msgspec.Struct, Generic[R], frozen=True, kw_only=True):
     overrides: tuple[Override, ...] = ()
     """The settings that an operator has changed, with their declared values."""
     warning: str = ""
-    """A warning about a probable mistake in the cron expression, or an empty string."""
+    """A warning about an unknown time zone or a probable mistake in the cron expression, if any."""
 
 
 class Schedule:
@@ -214,8 +214,8 @@ def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
 
     ``run_of`` is a function that turns an execution id into the ``Run`` for the view's ``last_run``.
     """
-    timing = info.timing
-    upcoming = tuple(local_time(timing, at) for at in info.upcoming)
+    timing, shown = info.timing, for_display(info.timing)
+    upcoming = tuple(local_time(shown, at) for at in info.upcoming)
     return project(
         ScheduleView,
         info,
@@ -231,8 +231,8 @@ def view_of(info: ScheduleInfo, run_of: Callable[[str], R]) -> ScheduleView[R]:
             Omission(
                 omission.what,
                 omission.count,
-                local_time(timing, omission.first_at),
-                local_time(timing, omission.last_at),
+                local_time(shown, omission.first_at),
+                local_time(shown, omission.last_at),
                 omission.reason,
             )
             for omission in info.omissions

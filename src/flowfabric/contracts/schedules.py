@@ -175,7 +175,7 @@ class ScheduleInfo(Value):
     omissions: tuple[ScheduleOmission, ...]
     overrides: tuple[Override, ...] = ()
     warning: str = ""
-    """A warning about a probable mistake in the schedule's cron expression."""
+    """A warning about an unknown time zone, or a probable mistake in the schedule's cron expression."""
 
 
 class ScheduleUpdated(Outcome, tag="Updated", omit_defaults=True):

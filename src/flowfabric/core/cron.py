@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from flowfabric.contracts.cron import cron_fields
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG, SCHEDULED_ZONE_TAG, ScheduleTiming
+from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -87,6 +88,23 @@ def local_time(timing: ScheduleTiming, at: int) -> datetime:
     """
     moment = datetime.fromtimestamp(at / 1_000, timing.zone)
     return moment.astimezone(timezone(moment.utcoffset() or timedelta()))
+
+
+def zone_warning(timing: ScheduleTiming) -> str:
+    """Return a warning if this machine lacks the schedule's time zone, or an empty string."""
+    try:
+        _ = timing.zone
+    except InvalidInput:
+        return (
+            f"The time zone {timing.tz!r} is unknown here, so only processes that know it run this schedule. "
+            "Install tzdata."
+        )
+    return ""
+
+
+def for_display(timing: ScheduleTiming) -> ScheduleTiming:
+    """Return a timing in whose zone stored times can be shown: UTC if this machine lacks the schedule's."""
+    return ScheduleTiming() if zone_warning(timing) else timing
 
 
 def scheduled_time(tags: Mapping[str, str]) -> datetime | None:

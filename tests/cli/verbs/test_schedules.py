@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.schedules.zones import ODD_ZONE, lose_zone
+
 
 def test_next_needs_no_store(shell):
     asked = ("30 2 * * *", "--tz", "Europe/Berlin", "--after", "2027-03-27T12:00Z", "--count", "1")
@@ -34,3 +36,14 @@ def test_an_incomplete_line_is_a_mistake_of_usage(shell, line):
 def test_a_step_that_is_larger_than_its_field_is_warned_of(shell):
     shell.out("schedule", "next", "*/90 * * * *")
     assert (shell.err.startswith("warning: "), shell.err.count("\n")) == (True, 1)
+
+
+@pytest.mark.slow
+def test_an_unknown_zone_hides_no_schedule(shell, monkeypatch):
+    for name, zone in [("odd", ODD_ZONE), ("usual", "UTC")]:
+        shell.out("schedule", "create", name, "greet", "--cron", "@daily", "--tz", zone)
+    lose_zone(monkeypatch)
+    assert {"odd", "usual"} <= set(shell.out("schedule", "list").split())
+    assert "tzdata" in shell.err
+    assert "tzdata" in shell.out("schedule", "show", "odd")
+    shell.out("schedule", "delete", "odd")

@@ -60,6 +60,9 @@ def manage_schedules(arguments: Namespace) -> int:
 async def _list(arguments: Namespace) -> None:
     async with open_engine(arguments) as engine:
         views = [view_of(info, str) async for info in all_schedules(engine, arguments.namespace)]
+    for view in views:
+        if view.warning:
+            print_note(printable(f"warning: {view.name}: {view.warning}"))
     rows = [
         [
             view.name,

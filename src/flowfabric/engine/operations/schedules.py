@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
+from flowfabric import errors
 from flowfabric.contracts.schedules import ListSchedulesArgs, SchedulesPage
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.indexes import EVERYWHERE, SCHEDULE_CLOCK, SCHEDULES
@@ -34,7 +35,7 @@ async def list_schedules(engine: Context, args: ListSchedulesArgs, envelope: Env
         SCHEDULES, scope, after=parse_cursor(args.cursor), limit=args.limit + 1
     )
     page = rows[: args.limit]
-    schedules = await load_all(engine.store, Schedule, [member.rpartition(" ")[2] for _, member in page])
+    schedules = await _readable(engine, [member.rpartition(" ")[2] for _, member in page])
     return SchedulesPage(
         schedules=tuple(schedule_info(schedule) for schedule in schedules if not schedule.ended),
         next_cursor=format_cursor(page[-1]) if len(rows) > args.limit else None,
@@ -52,3 +53,14 @@ async def rewind_schedules(engine: Context) -> int:
                 engine.fault_log.warn(log, f"schedule_rewind: {tick.schedule_identity}", result)
         count += len(page)
     return count
+
+
+async def _readable(engine: Context, identities: list[str]) -> list[Schedule]:
+    """Load schedules, and log those whose record is corrupt instead of failing."""
+    try:
+        return await load_all(engine.store, Schedule, identities)
+    except errors.StoreCorrupt as error:
+        if len(identities) > 1:
+            return [schedule for one in identities for schedule in await _readable(engine, [one])]
+        engine.fault_log.warn(log, "a schedule is left out of the list", error)
+        return []

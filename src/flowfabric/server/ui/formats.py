@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
-from zoneinfo import ZoneInfo
 
 import msgspec
 
 from flowfabric.contracts.counts import CappedCount
+from flowfabric.contracts.schedules import ScheduleTiming
 from flowfabric.core.coded_payloads import describe
 from flowfabric.util.json_text import exact_text, indented, parse_exact
 
@@ -139,7 +139,8 @@ def relative(at: int, now: int) -> str:
 
 def wall_time(at: int, zone: str) -> str:
     """Format a timestamp as local time in the given time zone."""
-    return datetime.fromtimestamp(at / 1_000, ZoneInfo(zone)).strftime("%a %d %b %Y, %H:%M:%S %Z")
+    moment = datetime.fromtimestamp(at / 1_000, ScheduleTiming(tz=zone).zone)
+    return moment.strftime("%a %d %b %Y, %H:%M:%S %Z")
 
 
 def clock(at: int) -> str:

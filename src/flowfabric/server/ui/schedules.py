@@ -12,6 +12,7 @@ from flowfabric.contracts.schedules import (
     ScheduleInfo,
     TriggerScheduleArgs,
 )
+from flowfabric.core.cron import for_display
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
@@ -31,7 +32,7 @@ async def schedule(request: PageRequest) -> Context:
         (run, await request.execute(ReadExecutionStateArgs(execution_id=run.execution_id)))
         for run in info.runs
     ]
-    return {"schedule": info, "runs": runs}
+    return {"schedule": info, "runs": runs, "zone": for_display(info.timing).tz}
 
 
 @action("schedule/trigger", "trigger_schedule", query=("name",))

@@ -18,7 +18,7 @@ from flowfabric.contracts.schedules import (
     ScheduleUpdated,
     TriggerScheduleArgs,
 )
-from flowfabric.core.cron import time_after, times_after
+from flowfabric.core.cron import time_after, times_after, zone_warning
 from flowfabric.core.projection import project
 from flowfabric.core.records import (
     Execution,
@@ -43,6 +43,8 @@ from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.scheduled_runs import still_running, tick_when_stopped
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from flowfabric.core.work import Work
 
 UPCOMING: Final = 5
@@ -189,13 +191,16 @@ def describe_schedule(work: Work, args: DescribeScheduleArgs) -> ScheduleInfo:
 
 def schedule_info(schedule: Schedule) -> ScheduleInfo:
     """Build the public view of a schedule, including the times of its upcoming runs."""
-    upcoming = () if schedule.next_at is None else times_after(schedule.timing, schedule.next_at - 1)
+    unknown_zone = zone_warning(schedule.timing)
+    upcoming: Iterable[int] = ()
+    if schedule.next_at is not None:
+        upcoming = (schedule.next_at,) if unknown_zone else times_after(schedule.timing, schedule.next_at - 1)
     return project(
         ScheduleInfo,
         schedule,
         declared=bool(schedule.version),
         paused=schedule.pause_reason is not None,
-        warning=schedule.timing.warning,
+        warning=unknown_zone or schedule.timing.warning,
         pause_reason=schedule.pause_reason or "",
         upcoming=tuple(islice(upcoming, UPCOMING)),
         queued=len(schedule.queue.times) + len(schedule.backfill.times),
