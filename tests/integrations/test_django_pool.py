@@ -1,15 +1,12 @@
 """Handlers that share Django's connection pool."""
 
-import asyncio
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import nullcontext
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import OperationalError, connections, transaction
+from django.db import connections, transaction
 
-from flowfabric import Depends, FlowFabric, SyncTask, Task
+from flowfabric import Depends, FlowFabric, SyncTask
 from tests.integrations.django_project import configure
 
 # ruff: noqa: PLW0108 - the lambdas hide a parameter, or look the connection up in the calling thread
@@ -60,63 +57,31 @@ WAITS = {
 
 
 @pytest.mark.parametrize("wait", WAITS)
-async def test_a_waiting_thread_leaves_its_connection_to_others(wait):
+async def test_a_waiting_thread_starves_no_other(wait):
     def report(task: SyncTask, provided: int = Depends(lambda: query())) -> int:
         return provided + query() + task.step("load", query) + WAITS[wait](task) + task.step("save", query)
 
     assert await result_of(report) == 5
 
 
-async def test_an_idle_thread_of_an_executor_holds_no_connection():
-    both = threading.Barrier(2)
+async def test_the_pool_grows_only_by_the_connections_of_waiting_threads(pool):
+    def report(task: SyncTask) -> int:
+        return query() + sum(task.map(lambda _: query("SELECT pg_sleep(0.05)"), range(8)))
 
-    def read():
-        both.wait(20)
-        return query()
-
-    async def report(task: Task) -> list[int]:
-        run = asyncio.get_running_loop().run_in_executor
-        return await task.step("read", lambda: asyncio.gather(run(threads, read), run(threads, read)))
-
-    with ThreadPoolExecutor(2) as threads:
-        assert await result_of(report) == [1, 1]
+    assert await result_of(report) == 9
+    assert (pool.get_stats()["pool_size"], pool.min_size, pool.max_size) == (2, 1, 1)
 
 
-@contextmanager
-def statements(first, last="SELECT 1"):
-    query(first)
-    yield
-    query(last)
+@pytest.mark.parametrize("block", [nullcontext, lambda: transaction.atomic(using="pooled")])
+async def test_a_waiting_thread_keeps_its_session(block):
+    def session():
+        with connections["pooled"].cursor() as cursor:
+            cursor.execute("SELECT pg_backend_pid()")
+            return cursor.fetchone()[0]
 
+    def report(task: SyncTask) -> list[int]:
+        with block():
+            return [session(), *task.gather(session), session()]
 
-@contextmanager
-def manual_commits():
-    transaction.set_autocommit(False, using="pooled")
-    yield
-    transaction.set_autocommit(True, using="pooled")
-
-
-PINS = {
-    "setting": lambda: statements("SET app.tenant = 'acme'"),
-    "role": lambda: statements("-- as the owner\n set role postgres"),
-    "set_config": lambda: statements("SELECT set_config('app.tenant', 'acme', false)"),
-    "advisory lock": lambda: statements("SELECT pg_advisory_lock(1)", "SELECT pg_advisory_unlock(1)"),
-    "temporary table": lambda: statements("CREATE TEMP TABLE rows (id int)", "DROP TABLE rows"),
-    "listen": lambda: statements("LISTEN orders"),
-    "prepared statement": lambda: statements("PREPARE one AS SELECT 1", "EXECUTE one"),
-    "begin": lambda: statements("BEGIN", "COMMIT"),
-    "atomic": lambda: transaction.atomic(using="pooled"),
-    "manual commits": manual_commits,
-    "cursor": lambda: connections["pooled"].cursor(),
-    "iterator": lambda: connections["pooled"].chunked_cursor(),
-}
-
-
-@pytest.mark.parametrize("pin", PINS)
-async def test_a_connection_with_session_state_stays_with_its_thread(pool, pin):
-    def report(task: SyncTask) -> bool:
-        with PINS[pin]():
-            pool.timeout = 0.2
-            return isinstance(task.gather(query, return_exceptions=True)[0], OperationalError)
-
-    assert await result_of(report)
+    before, of_branch, after = await result_of(report)
+    assert before == after != of_branch

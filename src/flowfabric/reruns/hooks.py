@@ -31,7 +31,6 @@ from flowfabric.reruns.branches import active_branch, current_gate
 from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.future_sets import set_in_order
 from flowfabric.reruns.task_factory import BranchTaskFactory
-from flowfabric.util.django_pools import return_connections, watch_pools
 from flowfabric.util.django_support import call_and_close, refresh_shared_connections
 
 if TYPE_CHECKING:
@@ -64,7 +63,6 @@ _patched: Final[set[str]] = set()
 
 def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
     """Install the hooks for a worker on this event loop. Installations are reference-counted."""
-    watch_pools()
     with _lock:
         if not _installed:
             _patch("timeouts", asyncio.Timeout, "reschedule", _reschedule)
@@ -328,7 +326,6 @@ def _noting_threads(run_in_executor: Callable[..., Any]) -> Callable[..., Any]:
                 refresh_shared_connections(branch.run)
                 return function(*args)
             finally:
-                return_connections()
                 executor_caller.reset(token)
                 ended()
 

@@ -1,23 +1,21 @@
-"""Returning connections to Django's PostgreSQL pool before their thread has ended.
+"""Django's PostgreSQL pool: the connection of a thread that waits in a call of ``task`` does not count.
 
-Django returns a connection at the end of a web request. A handler's thread may instead wait for other threads
-that need the pool. Its connection can be returned meanwhile unless it is *pinned*: it has a transaction, a
-cursor or session state that the thread's next connection would lack.
+A handler's thread may wait for other threads that need the pool. It cannot return its connection meanwhile,
+because nothing shows whether it relies on the session's state, so the pool opens another one.
 """
 
 from __future__ import annotations
 
-import re
 import sys
-from importlib import import_module
+import threading
+from collections import Counter
+from contextlib import suppress
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from weakref import WeakSet
 
-from flowfabric.util.django_support import close_connection, idle_connections, is_django_ready
+from flowfabric.util.django_support import is_django_ready
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from queue import SimpleQueue
 
 T = TypeVar("T")
@@ -25,71 +23,44 @@ T = TypeVar("T")
 POLL_S: Final = 0.05
 """How often a waiting thread checks whether other threads are waiting for its connection's pool."""
 
-_SESSION_STATEMENT: Final = re.compile(
-    r"(?:^|;|\*/|--.*\n)\s*(?:SET\s+(?!LOCAL\b|TRANSACTION\b|CONSTRAINTS\b)|(?:LISTEN|PREPARE|DECLARE|DO|CALL)\b)"
-    r"|\b(?:CREATE|REPLACE|LOCAL|INTO)\s+TEMP(?:ORARY)?\b|\bset_config\b|_advisory_lock",
-    re.IGNORECASE,
-)
+_held_pools: Final[dict[int, list[Any]]] = {}
+"""The pools from which each waiting thread has a connection, by the thread's id."""
+_lock: Final = threading.Lock()
 
 
-class _Session:
-    """The use that a thread has made of a connection since it took it from the pool."""
-
-    def __init__(self, connection: Any) -> None:
-        self.has_state = False
-        self.cursors: WeakSet[Any] = WeakSet()
-        self._create_cursor, connection.create_cursor = connection.create_cursor, self._note_cursor
-        # Django's `execute_wrapper` blocks remove the last item.
-        connection.execute_wrappers.insert(0, self._note_statement)
-
-    def _note_cursor(self, name: str | None = None) -> Any:
-        cursor = self._create_cursor(name)
-        self.cursors.add(cursor)
-        return cursor
-
-    def _note_statement(self, execute: Callable[..., Any], sql: object, *args: Any) -> Any:
-        self.has_state = self.has_state or not isinstance(sql, str) or bool(_SESSION_STATEMENT.search(sql))
-        return execute(sql, *args)
+def wait_outside_pools(inbox: SimpleQueue[T]) -> T:
+    """Wait for an item, and meanwhile let the pools replace this thread's connections if they run out."""
+    if "psycopg_pool" not in sys.modules or not (pools := _own_pools()):
+        return inbox.get()
+    try:
+        while True:
+            with suppress(Empty):
+                return inbox.get(timeout=POLL_S)
+            with _lock:
+                _held_pools[threading.get_ident()] = pools
+                held = Counter(pool for others in _held_pools.values() for pool in others)
+                for pool in pools:
+                    _make_room(pool, held[pool])
+    finally:
+        with _lock:
+            _held_pools.pop(threading.get_ident(), None)
 
 
-def watch_pools() -> None:
-    """Track the pooled connections that this process takes from now on. Any others count as pinned."""
-    if is_django_ready():
-        import_module("django.db.backends.signals").connection_created.connect(_begin_session)
-
-
-def wait_sharing_connections(inbox: SimpleQueue[T]) -> T:
-    """Wait for an item, and meanwhile return this thread's unpinned connections if their pool runs out."""
-    while "psycopg_pool" in sys.modules and (connections := _unpinned_connections()):
-        try:
-            return inbox.get(timeout=POLL_S)
-        except Empty:
-            for connection in connections:
-                if connection.pool.get_stats().get("requests_waiting"):
-                    close_connection(connection)
-    return inbox.get()
-
-
-def return_connections() -> None:
-    """Return this thread's unpinned connections to their pools."""
-    for connection in _unpinned_connections():
-        close_connection(connection)
-
-
-def _begin_session(connection: Any, **_: object) -> None:
-    if connection.vendor == "postgresql" and getattr(connection, "pool", None):
-        session = vars(connection).get("flowfabric_session") or _Session(connection)
-        session.has_state, session.cursors = False, WeakSet()
-        connection.flowfabric_session = session
-
-
-def _unpinned_connections() -> list[Any]:
+def _own_pools() -> list[Any]:
+    if not is_django_ready() or (database := sys.modules.get("django.db")) is None:
+        return []
     return [
-        connection
-        for connection in idle_connections()
-        if (session := vars(connection).get("flowfabric_session")) is not None
-        and not session.has_state
-        and all(cursor.closed for cursor in session.cursors)
-        and connection.autocommit
-        and connection.connection.info.transaction_status.name == "IDLE"
+        connection.pool
+        for connection in database.connections.all(initialized_only=True)
+        if connection.vendor == "postgresql" and connection.connection and getattr(connection, "pool", None)
     ]
+
+
+def _make_room(pool: Any, held: int) -> None:
+    """Open one more connection if a request waits only because ``held`` connections count in the pool."""
+    statistics, limits = pool.get_stats(), (pool.min_size, pool.max_size)
+    size = statistics["pool_size"]
+    if statistics.get("requests_waiting") and pool.max_size <= size < pool.max_size + held:
+        # With its limits restored, the pool closes the connection once it has gone unused for `max_idle`.
+        pool.resize(size + 1)
+        pool.resize(*limits)

@@ -155,15 +155,15 @@ def call_and_close(function: Callable[..., R], *args: Any) -> R:
 
 def close_connections() -> None:
     """Close this thread's connections."""
-    for connection in idle_connections():
-        close_connection(connection)
+    for connection in _idle_connections():
+        _close(connection)
 
 
 def close_broken_connections() -> None:
     """Close those of this thread's connections that no longer work, so that Django opens new ones."""
-    for connection in idle_connections():
+    for connection in _idle_connections():
         if not connection.is_usable():
-            close_connection(connection)
+            _close(connection)
 
 
 def database_in_atomic_block() -> str | None:
@@ -191,7 +191,7 @@ def refresh_shared_connections(run: _Run) -> None:
     close_broken_connections()
     if all(user.is_over for user in users):
         users.clear()
-        for connection in idle_connections():
+        for connection in _idle_connections():
             connection.close_if_unusable_or_obsolete()
     users.add(run)
 
@@ -202,7 +202,7 @@ def close_async_connections() -> None:
         asyncio.run(import_module("asgiref.sync").sync_to_async(close_connections)())
 
 
-def idle_connections() -> list[Any]:
+def _idle_connections() -> list[Any]:
     """Return this thread's open connections, except those whose transaction would be lost with them."""
     if not is_django_ready() or (database := sys.modules.get("django.db")) is None:
         return []
@@ -213,8 +213,7 @@ def idle_connections() -> list[Any]:
     ]
 
 
-def close_connection(connection: Any) -> None:
-    """Close a connection, or return it to its pool. A failure is only logged."""
+def _close(connection: Any) -> None:
     try:
         connection.close()
     except Exception:
