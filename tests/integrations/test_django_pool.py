@@ -65,11 +65,15 @@ async def test_a_waiting_thread_starves_no_other(wait):
 
 
 async def test_the_pool_grows_only_by_the_connections_of_waiting_threads(pool):
-    def report(task: SyncTask) -> int:
-        return query() + sum(task.map(lambda _: query("SELECT pg_sleep(0.05)"), range(8)))
+    def size(_):
+        query("SELECT pg_sleep(0.05)")
+        return pool.get_stats()["pool_size"]
 
-    assert await result_of(report) == 9
-    assert (pool.get_stats()["pool_size"], pool.min_size, pool.max_size) == (2, 1, 1)
+    def report(task: SyncTask) -> list[int]:
+        return [size(0), *task.map(size, range(8))]
+
+    assert await result_of(report) == [1] + [2] * 8
+    assert (pool.min_size, pool.max_size) == (1, 1)
 
 
 @pytest.mark.parametrize("block", [nullcontext, lambda: transaction.atomic(using="pooled")])

@@ -61,6 +61,6 @@ def _make_room(pool: Any, held: int) -> None:
     statistics, limits = pool.get_stats(), (pool.min_size, pool.max_size)
     size = statistics["pool_size"]
     if statistics.get("requests_waiting") and pool.max_size <= size < pool.max_size + held:
-        # With its limits restored, the pool closes the connection once it has gone unused for `max_idle`.
+        # With its limits restored, the pool closes the surplus connection by itself.
         pool.resize(size + 1)
         pool.resize(*limits)
