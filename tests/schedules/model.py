@@ -26,6 +26,8 @@ class Model:
             self.work()
 
     def come_due(self, at):
+        if self.overlap in ("queue", "allow"):
+            self.missed = None
         if self.overlap == "skip" and self.open:
             if self.missed in self.queue:
                 self.queue, self.missed = [at], at

@@ -39,6 +39,8 @@ class UnattendedTime(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The id of its run, or an empty string while the time is queued."""
     is_missed: bool = False
     """Whether a worker can no longer return in time, so that ``catch_up`` decides."""
+    delay_ms: int = 0
+    """The delay of its run, during which it needs no worker."""
 
 
 class Schedule(Record):

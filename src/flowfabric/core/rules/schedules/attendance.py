@@ -17,6 +17,7 @@ from flowfabric.core.records import (
     worker_identity,
 )
 from flowfabric.core.rules.declarations import WORKERS_MAX
+from flowfabric.core.rules.schedules.templates import next_lane
 from flowfabric.core.rules.shared.fencing import has_lost_lease
 from flowfabric.core.rules.workers import is_heartbeat_overdue
 from flowfabric.core.state import is_eligible
@@ -43,8 +44,9 @@ def are_workers_away(work: Work, schedule: Schedule, open_runs: Sequence[Executi
     if serving is None or len(serving.workers) >= WORKERS_MAX:
         return False
     identities = [worker_identity(schedule.namespace, one.worker_instance_id) for one in serving.workers]
+    lane = next_lane(work, schedule)
     return not any(
-        worker is not None and schedule.lane_id in worker.lanes and not is_heartbeat_overdue(work, worker)
+        worker is not None and lane in worker.lanes and not is_heartbeat_overdue(work, worker)
         for page in (identities[:FIRST_WORKERS], identities[FIRST_WORKERS:])
         for worker in work.read_all(WorkerRegistration, page, unchecked=True)
     )

@@ -23,6 +23,7 @@ from flowfabric.core.rules.schedules.attendance import are_workers_away, waits_f
 from flowfabric.core.rules.schedules.jitter import count_due, with_jitter
 from flowfabric.core.rules.schedules.omissions import MISSED, SKIPPED, omit
 from flowfabric.core.rules.schedules.served import is_served, unmark_served
+from flowfabric.core.rules.schedules.templates import template_of
 from flowfabric.core.rules.shared.scheduled_runs import still_running
 from flowfabric.core.state import is_terminal
 
@@ -85,7 +86,7 @@ def queue_all_due_times(work: Work, schedule: Schedule) -> None:
 
 def next_decision_at(schedule: Schedule) -> int | None:
     """Return the instant at which the next time is due, or an unattended time becomes a missed one."""
-    instants = [_missed_at(schedule, one.at) for one in schedule.unattended if not one.is_missed]
+    instants = [_missed_at(schedule, one) for one in schedule.unattended if not one.is_missed]
     if schedule.next_at is not None:
         instants.append(with_jitter(schedule, schedule.next_at))
     return min(instants, default=None)
@@ -169,12 +170,12 @@ def _catch_up_latest(
     runs = _submitted(work, schedule.unattended)
     pending = [one for one in schedule.unattended if one in runs or one.at in schedule.queue.times]
     # The times of one outage run one after another, and do not count as overlapping each other.
-    is_catching_up = bool(late or runs) or any(one.is_missed for one in pending)
+    is_catching_up = bool(late) or _has_missed(schedule)
     pending = [one for one in pending if one not in runs or _is_unstarted(runs[one])]
 
     # A worker that is back now has come in time, unless this tick is late too.
     cutoff = work.now if is_away or late else work.now - LATE_MS
-    overdue = [one for one in pending if not one.is_missed and _missed_at(schedule, one.at) <= cutoff]
+    overdue = [one for one in pending if not one.is_missed and _missed_at(schedule, one) <= cutoff]
     undecided = [one for one in pending if not one.is_missed and one not in overdue]
     missed = [replace(one, is_missed=True) for one in pending if one not in undecided]
     has_outage = bool(late or overdue)
@@ -191,15 +192,40 @@ def _catch_up_latest(
     omit(work, schedule, MISSED, withdraw(work, schedule, missed[: len(missed) - kept], reason), NO_WORKER)
     if has_outage and kept and timing.overlap is Overlap.CANCEL:
         _cancel_previous(work, schedule, schedule.unattended)
-
     if is_away:
-        schedule.unattended += tuple(map(UnattendedTime, punctual))
-    else:
-        schedule.unattended = tuple(one for one in schedule.unattended if one.is_missed)
-    if is_away or (has_outage and kept):
+        _queue_unattended(work, schedule, punctual)
+        return []
+    # Once a regular time queues behind a missed one, that outage is over, and a later one drops neither.
+    is_over = punctual and not has_outage and timing.overlap in (Overlap.QUEUE, Overlap.ALLOW)
+    schedule.unattended = tuple(one for one in schedule.unattended if one.is_missed and not is_over)
+    if has_outage and kept:
         _enqueue(work, schedule, punctual)
         return []
-    return punctual if is_catching_up else _dequeue(schedule, [one.at for one in undecided]) + punctual
+    if is_catching_up:
+        return punctual
+    # The workers are back in time, so `overlap` decides after all.
+    in_time = _dequeue(schedule, [one.at for one in undecided])
+    if timing.overlap in (Overlap.SKIP, Overlap.CANCEL):
+        omit(work, schedule, SKIPPED, in_time[:-1], "a later time took its place")
+        in_time = in_time[-1:]
+    return in_time + punctual
+
+
+def _has_missed(schedule: Schedule) -> bool:
+    """Return whether the unattended times include a missed one, or directly follow one that was dropped."""
+    return any(one.is_missed for one in schedule.unattended) or any(
+        dropped.what == MISSED and time_after(schedule.timing, dropped.last_at) == first.at
+        for dropped, first in zip(schedule.omissions[:1], schedule.unattended, strict=False)
+    )
+
+
+def _queue_unattended(work: Work, schedule: Schedule, times: list[int]) -> None:
+    """Queue the times that come due while the workers are away."""
+    if times and schedule.timing.overlap is Overlap.CANCEL and schedule.timing.catch_up is CatchUp.LATEST:
+        _cancel_previous(work, schedule, schedule.unattended)  # whether or not a worker returns in time
+    delay_ms = template_of(work, schedule).delay_ms
+    schedule.unattended += tuple(UnattendedTime(at, delay_ms=delay_ms) for at in times)
+    _enqueue(work, schedule, times)
 
 
 def _cancel_previous(work: Work, schedule: Schedule, kept: Sequence[UnattendedTime] = ()) -> None:
@@ -228,7 +254,9 @@ def _is_caught_up(schedule: Schedule, run: Execution) -> bool:
     if schedule.timing.catch_up is not CatchUp.ALL or schedule.caught_up_to is None:
         return False
     moment = scheduled_time(run.tags)
-    return moment is not None and round(moment.timestamp() * 1_000) <= schedule.caught_up_to
+    if moment is None or (at := round(moment.timestamp() * 1_000)) > schedule.caught_up_to:
+        return False
+    return run.started_at is None or run.started_at > with_jitter(schedule, at) + LATE_MS
 
 
 def _lacks_free_worker(work: Work, schedule: Schedule, at_least_ms: int) -> bool:
@@ -269,5 +297,5 @@ def _is_unstarted(run: Execution) -> bool:
     return run.started_at is None and not run.replay_count
 
 
-def _missed_at(schedule: Schedule, at: int) -> int:
-    return with_jitter(schedule, at) + LATE_MS + 1
+def _missed_at(schedule: Schedule, time: UnattendedTime) -> int:
+    return with_jitter(schedule, time.at) + time.delay_ms + LATE_MS + 1

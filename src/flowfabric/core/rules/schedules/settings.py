@@ -38,10 +38,9 @@ from flowfabric.core.rules.schedules.manage import (
     new_schedule,
     schedule_subject,
 )
+from flowfabric.core.rules.schedules.templates import given_submission, template_of
 from flowfabric.core.rules.schedules.ticks import (
-    given_submission,
     stop,
-    template_of,
     tick,
 )
 from flowfabric.core.rules.shared import overrides

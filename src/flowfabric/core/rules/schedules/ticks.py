@@ -12,10 +12,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.ids import hyphenate, partition_of
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX, TAGS_MAX
-from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import (
     SCHEDULE_TAG,
     SCHEDULED_AT_TAG,
@@ -27,7 +25,6 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.cron import local_time, times_between
 from flowfabric.core.origins import scheduled_origin
-from flowfabric.core.policies import SUBMISSION_TIME_FIELDS
 from flowfabric.core.records import (
     KEYRING_ID,
     Execution,
@@ -55,6 +52,7 @@ from flowfabric.core.rules.schedules.due_times import (
 from flowfabric.core.rules.schedules.jitter import time_digest
 from flowfabric.core.rules.schedules.omissions import HISTORY, MISSED, SKIPPED, omit
 from flowfabric.core.rules.schedules.served import is_served, mark_served
+from flowfabric.core.rules.schedules.templates import given_submission, template_of
 from flowfabric.core.rules.shared.scheduled_runs import (
     discard_deleted,
     is_running,
@@ -65,7 +63,6 @@ from flowfabric.core.rules.shared.scheduled_runs import (
 from flowfabric.core.rules.shared.transitions import start_next_replay, unblock_replay
 from flowfabric.core.rules.submissions import create_execution
 from flowfabric.core.state import is_terminal
-from flowfabric.util.constants import DEFAULT_LANE
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
@@ -243,34 +240,6 @@ def submit_run(
     schedule.lane_id = submission.lane_id
     schedule.runs = (run, *schedule.runs)[:HISTORY]
     return run
-
-
-def template_of(work: Work, schedule: Schedule) -> ScheduleTemplate:
-    """Return the template from which the schedule's runs are submitted."""
-    template = work.read(ScheduleTemplate, schedule.identity)
-    if template is None:
-        raise errors.StoreCorrupt(record=key_for(ScheduleTemplate, schedule.identity))
-    return template
-
-
-def given_submission(template: ScheduleTemplate) -> CreateExecutionArgs:
-    """Return the submission without its inherited parts, which are left to the handler's declaration."""
-    submission, parts = template.submission, set(template.submission.declared_parts)
-    if "lane_id" in template.inherited:
-        submission, parts = replace(submission, lane_id=DEFAULT_LANE), parts | {DeclaredPart.LANE}
-    if "priority" in template.inherited:
-        submission, parts = replace(submission, priority=0), parts | {DeclaredPart.PRIORITY}
-    if "quota_key" in template.inherited:
-        submission = replace(submission, quota_key=None)
-    if submission.is_handler_lock:
-        submission = replace(submission, lock=None, is_handler_lock=False)
-    unset = {name: None for name in SUBMISSION_TIME_FIELDS if name in template.inherited}
-    policy = replace(submission.policy or ExecutionPolicy(), **unset)
-    return replace(
-        submission,
-        policy=None if policy == ExecutionPolicy() else policy,
-        declared_parts=tuple(sorted(parts)),
-    )
 
 
 def _execution_id(schedule: Schedule, at: int, salt: str = "") -> str:
