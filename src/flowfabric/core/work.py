@@ -50,6 +50,8 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The kind of store in use. Rules encode this value in the lease handles that they return to workers."""
     bulk_id: str = ""
     """The bulk action that sends the command, if any. Only the engine sets it."""
+    is_in_transaction: bool = False
+    """Whether the command runs in an application's transaction, which locks the records that it writes."""
     request_digest: bytes = b""
     """The digest of a ``ComparedRequestId``. The id may be used again only with the same digest."""
 

@@ -144,6 +144,7 @@ class InlineEngine:
         return Envelope(
             request_id=secrets.token_hex(16),
             namespace=self.namespace,
+            is_in_transaction=True,
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
         )
 

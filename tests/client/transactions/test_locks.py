@@ -74,3 +74,17 @@ async def test_open_transactions_keep_neither_the_holder_nor_each_other_waiting(
         assert await holder.result() == 7
         for party in parties:
             await party.commit()
+
+
+@pytest.mark.parametrize("place", ["asyncpg"], indirect=True)
+async def test_transactions_that_queue_behind_a_debounced_run_wait_for_no_other(app, place):
+    await app.submit("double", 0, lock="page", overlap=Debounce(600))
+    parties = [await place.party(app) for _ in range(2)]
+    runs = []
+    for party in parties:
+        await party.begin()
+        runs.append(await party.submit("double", 1, lock="page"))
+    runs.append(await app.submit("double", 2, lock="page"))
+    for party in parties:
+        await party.commit()
+    assert {await run.state() for run in runs} == {"delayed"}

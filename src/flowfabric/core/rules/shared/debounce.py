@@ -84,6 +84,10 @@ def queue_behind_debounced(
     if not is_new and order < previous.overlap.input_order:
         return
     behind = delayed_until(previous) or 0
+    earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
+    uses = (work.execution(earlier).overlap for earlier in earlier_ids)
+    if not behind and not any(use and use.policy.action is OverlapAction.DEBOUNCE for use in uses):
+        return  # Only runs that queue are left, and the lock keeps those in order.
     own_start = delayed_until(execution) or 0
     if own_start > max(behind, work.now) + 1:
         return  # Its own delay puts it last, and must not hold later submissions up.
@@ -91,7 +95,6 @@ def queue_behind_debounced(
     if behind:
         due_at = min(max(behind + 1, own_start), SAFE_INTEGER_MAX)
         add_blocker(execution, time_blocker(due_at, BlockingReason.WAITING_FOR_DELAY))
-    earlier_ids = (previous.execution_id, *waiting_runs(work, previous.overlap.earlier_ids))
     execution.overlap = replace(
         execution.overlap or CLOSED,
         newest_id=newest.newest_id,
@@ -99,14 +102,16 @@ def queue_behind_debounced(
         earlier_ids=earlier_ids[:EARLIER_RUNS_MAX],
         input_order=order,
     )
-    if is_new and partition_of(execution.execution_id) == partition_of(previous.execution_id):
+    # Transactions that wrote the record would wait for each other, and could deadlock.
+    may_write = is_new and not work.envelope.is_in_transaction
+    if may_write and partition_of(execution.execution_id) == partition_of(previous.execution_id):
         work.edit(newest).run_id = execution.execution_id
 
 
 def last_in_order(work: Work, newest_id: str, open_ids: Sequence[str]) -> str | None:
     """Return the id of the run with the newest input among a debounced run and those that queue behind it.
 
-    A run in another partition cannot write the ``NewestRun`` record, so it is looked for among ``open_ids``.
+    A run in another partition or from a transaction is not in ``NewestRun``, but among ``open_ids``.
     """
     newest = work.read(NewestRun, newest_id)
     named = None if newest is None else work.read(Execution, newest.run_id)
