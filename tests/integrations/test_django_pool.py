@@ -1,5 +1,6 @@
 """Handlers that share Django's connection pool."""
 
+import threading
 from contextlib import nullcontext
 
 import pytest
@@ -89,3 +90,16 @@ async def test_a_waiting_thread_keeps_its_session(block):
 
     before, of_branch, after = await result_of(report)
     assert before == after != of_branch
+
+
+async def test_other_runs_wait_for_the_pool_as_usual(pool):
+    ff, pool.timeout = FlowFabric("memory://"), 60
+
+    @ff.handler
+    def report(task: SyncTask, number: int) -> int:
+        query()
+        task.gather(lambda: threading.Event().wait(0.3))
+        return pool.get_stats()["pool_size"]
+
+    async with ff, ff.worker():
+        assert [await run.result() for run in await ff.submit_many(report, range(3))] == [1, 1, 1]

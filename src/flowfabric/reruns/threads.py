@@ -21,7 +21,7 @@ from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, activ
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
 from flowfabric.reruns.crashed_threads import drop_connections
-from flowfabric.util.django_pools import wait_outside_pools
+from flowfabric.reruns.django_pools import held_pools, wait_holding
 from flowfabric.util.django_support import (
     Locale,
     activate_locale,
@@ -148,9 +148,11 @@ class CallingThread:
 
     def call(self, make: Callable[[CallingThread], Awaitable[R]]) -> R:
         """Run an async call in the event loop as part of this thread's branch, and return its result."""
+        pools = held_pools()
         self._run.loop.call_soon_threadsafe(self._start, make, active_locale())
-        while not isinstance(item := wait_outside_pools(self._inbox), asyncio.Task):
+        while not isinstance(item := wait_holding(pools, self._run, self._inbox), asyncio.Task):
             item()
+            pools = held_pools()
         result: R = item.result()
         return result
 
