@@ -102,6 +102,7 @@ USERS = {
     "core/rules/flows/submit.py": "prefetches only",
     "core/rules/quotas/manage.py": "counts in shares, gathers and adds up",
     "core/rules/quotas/settings.py": "gathers",
+    "core/rules/quotas/windows.py": "writes only to a policy that its caller has gathered",
     "core/rules/shared/shares.py": "is the mechanism",
     "core/rules/shared/transitions.py": "reads no counter",
     "engine/operations/admission.py": "reads no counter",

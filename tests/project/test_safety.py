@@ -128,6 +128,7 @@ OUR_NAMES = {
     "_IS_CURRENT",
     "_PLACEHOLDER.sub(read, sql)",
     "_select_of('record', 'data', 1)",
+    "_WAITS_FOR_STANDBY",
     "begin",
     "bound",
     "column",
