@@ -52,7 +52,8 @@ def new_binding(signature: Signature, given: Input) -> InputBinding:
     own = signature.binding
     if coded_header(given.payload, given.encoding):
         return replace(own, is_checked=False)
-    if own.lists_arguments or not _names_arguments(signature, given):
+    # A worker of format 4 declares no parameters, and would not read the object by name.
+    if own.lists_arguments or not own.positional or not _names_arguments(signature, given):
         return own
     # A class ignores unknown members, so it would take the object and drop all of it.
     fields = field_names(signature.input_schema)
@@ -74,7 +75,8 @@ def corrected_binding(
         if _is_first_argument(signature, stored) and new_binding(signature, given).lists_arguments:
             continue
         if misfit(signature, stored, given) is None:
-            return stored
+            current = current_binding(signature, replace(stored, is_checked=True), given)
+            return stored if current.lists_arguments == stored.lists_arguments else current
     return None
 
 
@@ -89,7 +91,7 @@ def current_binding(signature: Signature, accepted: InputBinding, given: Input) 
     if given.encoding == ARGUMENTS or not _has_parameters(own):
         return own
     if not _has_parameters(accepted) and not given.name:
-        is_omitted = accepted.is_optional and given.payload in NO_INPUT
+        is_omitted = accepted.is_optional and own.is_optional and given.payload in NO_INPUT
         return replace(own, lists_arguments=True) if is_omitted else new_binding(signature, given)
     if not accepted.is_checked:
         accepted = replace(accepted, is_checked=True)
@@ -100,13 +102,24 @@ def current_binding(signature: Signature, accepted: InputBinding, given: Input) 
     if given.name and not accepted.lists_arguments:
         return InputBinding(positional=(given.name,), is_optional=accepted.is_optional)
 
-    names, former = signature.names, set(accepted.names)
+    return _mapped(signature, accepted, given)
+
+
+def _mapped(signature: Signature, accepted: InputBinding, given: Input) -> InputBinding:
+    """Follow the parameters of a checked binding through their renaming, joining or splitting."""
+    own, names, former = signature.binding, signature.names, set(accepted.names)
+    if (
+        given.payload in NO_INPUT
+        and former.isdisjoint(names)
+        and not (accepted.is_optional and given.payload == b"null")
+    ):
+        return own  # The input has no value that could move.
     pairs = zip(accepted.positional, own.positional, strict=False)
     renamed = {old: new for old, new in pairs if old not in names and new not in former}
     if accepted.lists_arguments:
         members = set() if own.lists_arguments else _members(given)
         are_fields = members and members <= field_names(signature.input_schema)
-        is_joined = len(own.names) == 1 < len(former) and former.isdisjoint(names)
+        is_joined = len(own.names) == 1 != len(former) and former.isdisjoint(names)
         if is_joined or (are_fields and not _names_arguments(signature, given)):
             return own
     elif former.isdisjoint(names) and own.lists_arguments and _parsed(given, b"["):
@@ -116,6 +129,11 @@ def current_binding(signature: Signature, accepted: InputBinding, given: Input) 
             return new
         if len(own.names) > 1 and _names_arguments(signature, given):
             return accepted  # The parameter may have been renamed, or split into these arguments.
+    elif own.lists_arguments and _members(given) - former and _names_arguments(signature, given):
+        # One of the parameters into which the object was split has the object's former name.
+        whole = embedded({}, accepted.positional[0], given.payload, given.encoding)
+        if input_misfit(signature.arguments_schema, whole, ARGUMENTS):
+            return own
     return replace(accepted, positional=tuple(renamed.get(name, name) for name in accepted.positional))
 
 
