@@ -368,6 +368,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
         "origin",
         "input_digest",
         "reduced_digest",
+        "default_checksums",
         "deadline_ms",
         "may_be_awaited",
     }

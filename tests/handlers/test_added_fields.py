@@ -85,3 +85,22 @@ async def test_classes_that_differ_only_in_a_default_are_different_inputs(kind):
         await ff.submit(kind, deposit(7), idempotency_key="key")
         with pytest.raises(IdempotencyConflict):
             await ff.submit(kind, refund(7), idempotency_key="key")
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_a_changed_default_is_another_input(library):
+    before, after = (order_class(library, is_new=True, note=note) for note in ("USD", "EUR"))
+    async with simulate(old := app(before)) as sim:
+        for submission in submissions(old, before, number=7, note="USD"):
+            await submission
+        await sim.deploy(new := app(after))
+        for submission in submissions(new, after, number=7, note="EUR"):
+            with pytest.raises(IdempotencyConflict):
+                await submission
+
+
+async def test_a_patch_that_sets_a_field_to_its_default_is_another_input():
+    async with simulate(ff := app(order_class("pydantic", is_new=True))):
+        await ff.submit("one", {"number": 7}, idempotency_key="key")
+        with pytest.raises(IdempotencyConflict):
+            await ff.submit("one", {"number": 7, "note": ""}, idempotency_key="key")

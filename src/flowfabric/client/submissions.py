@@ -41,7 +41,7 @@ from flowfabric.handlers import (
     require_handler,
 )
 from flowfabric.handlers.carried import CarriedVariables
-from flowfabric.handlers.default_fields import without_default_fields
+from flowfabric.handlers.default_fields import default_checksums, without_default_fields
 from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.handlers.set_order import with_input_digest, with_sorted_sets
@@ -532,10 +532,15 @@ def _with_call_digests(
 ) -> CreateExecutionArgs:
     """Add the digests that the engine cannot compute, because they depend on the input's Python types."""
     payload, encoding = command.input_payload, command.payload_encoding or "json"
-    if reduced := without_default_fields(handler.parameters if handler else None, value, payload, encoding):
+    parameters, classes = handler.parameters if handler else None, set[Any]()
+    if reduced := without_default_fields(parameters, value, payload, encoding, classes):
         reduced = with_sorted_sets(value, reduced, encoding) or reduced
         digests = submitted_digests(replace(command, input_payload=reduced))
-        command = replace(command, reduced_digest=digests[0] if digests else b"")
+        command = replace(
+            command,
+            reduced_digest=digests[0] if digests else b"",
+            default_checksums=default_checksums(classes),
+        )
     ordered = with_sorted_sets(value, payload, encoding)
     if type(value) is dict and encoding == ARGUMENTS and command.positional_names is None:
         return replace(command, call_digests=named_digests(ordered or payload))

@@ -165,6 +165,10 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The parameters for which the submitter has checked the input. By default, the declared ones."""
     reduced_digest: Annotated[bytes, Meta(max_length=256)] = b""
     """The digest of the arguments without the fields that have their class's default, if there are any."""
+    default_checksums: Annotated[
+        tuple[Annotated[int, Meta(ge=0, lt=2**52)], ...], Meta(max_length=65_536)
+    ] = ()
+    """The checksums of those classes' defaults. The reduced digest is not compared if one has changed."""
 
     @property
     def overlaps(self) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from binascii import crc32
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -21,7 +22,7 @@ from flowfabric.core.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.payload_schemas import ALIASES, LISTS_ARGUMENTS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from flowfabric.contracts.executions import CreateExecutionArgs
 
@@ -103,6 +104,17 @@ def submitted_digests(args: CreateExecutionArgs) -> tuple[bytes, ...]:
 def with_reduced(digests: tuple[bytes, ...], reduced: bytes) -> tuple[bytes, ...]:
     """Add a submission's reduced digest, if it has one, as the third of its digests."""
     return (digests[0], digests[-1], reduced) if digests and reduced else digests
+
+
+def default_checksum(field: str, default: bytes) -> int:
+    """Return a checksum of a field's name in the upper 20 bits, and of its default's JSON in the lower 32."""
+    return crc32(field.encode()) >> 12 << 32 | crc32(default)
+
+
+def have_same_defaults(first: Collection[int], second: Collection[int]) -> bool:
+    """Return whether no default has changed between two submissions, as reduced digests assume."""
+    replaced = {checksum >> 32 for checksum in set(first).difference(second)}
+    return not any(checksum >> 32 in replaced for checksum in second)
 
 
 def is_same_call(first: Sequence[bytes], second: Sequence[bytes]) -> bool:

@@ -23,6 +23,7 @@ from flowfabric.codec.json_form import (
 )
 from flowfabric.codec.recorded import EMPTY_FACTORIES
 from flowfabric.codec.type_shapes import Form, Shape, shape_of
+from flowfabric.core.call_digests import default_checksum
 from flowfabric.core.payload_marks import ARGUMENTS, without_marks
 from flowfabric.handlers import BoundCall
 
@@ -33,11 +34,12 @@ _CLASS: Final = "\x00class"
 
 
 def without_default_fields(
-    parameters: Parameters | None, value: Any, payload: bytes, encoding: str
+    parameters: Parameters | None, value: Any, payload: bytes, encoding: str, classes: set[Any]
 ) -> bytes | None:
     """Return an input's JSON without the fields that have their default, or None if that changes nothing.
 
-    Only fixed defaults and empty collections count: no factory is called.
+    Only fixed defaults and empty collections count: no factory is called. A field stays if a dict or a
+    Pydantic model shows that it was set. The classes that the input uses are added to ``classes``.
     """
     if encoding not in ("json", ARGUMENTS) or b"{" not in payload:
         return None
@@ -51,18 +53,26 @@ def without_default_fields(
             or (parameters.single and encoding != ARGUMENTS)
         ):
             kind = parameters.known_type_of(parameters.single) if parameters and parameters.single else Any
-            reduced = _reduced(value, data, shape_of(kind))
+            reduced = _reduced(value, data, shape_of(kind), classes)
         else:
             names = value if isinstance(value, Mapping) else parameters.positional
             values = value.values() if isinstance(value, Mapping) else value
             shapes = [shape_of(parameters.known_type_of(name)) for name in names]
-            reduced = _with_parts(data, dict(zip(names, zip(values, shapes, strict=False), strict=False)))
+            reduced = _with_parts(
+                data, dict(zip(names, zip(values, shapes, strict=False), strict=False)), classes
+            )
     except (ValueError, TypeError, NameError, RecursionError):
         return None
     return None if reduced == data else reduced
 
 
-def _reduced(value: Any, data: bytes, declared: Shape) -> bytes:
+def default_checksums(classes: set[Any]) -> tuple[int, ...]:
+    """Return a checksum of each default of some classes; see ``have_same_defaults``."""
+    defaults = (item for kind in classes for item in _defaults(kind).items())
+    return tuple(sorted({default_checksum(key, text) for key, text in defaults}))
+
+
+def _reduced(value: Any, data: bytes, declared: Shape, classes: set[Any]) -> bytes:
     if b"{" not in data or data.startswith(b'"'):
         return data
     options = [member for member in declared.members if member.bare is not NoneType]
@@ -70,34 +80,40 @@ def _reduced(value: Any, data: bytes, declared: Shape) -> bytes:
     fields = fields_of(value)
     if fields is not None and type(value) is not shape.origin:
         # Where several classes may stand, they may differ only in a default such as `kind = "refund"`.
-        reduced = _reduced(value, data, shape_of(type(value)))
+        reduced = _reduced(value, data, shape_of(type(value)), classes)
         name = write_json(type(value).__name__)
         return _object(split_object(reduced) | {_CLASS: name}) if data.startswith(b"{") else data
     if shape.form is Form.RECORD:
         if not data.startswith(b"{"):
             return data
         given, defaults = fields or (value if isinstance(value, Mapping) else {}), _defaults(shape.origin)
-        data = _object({key: text for key, text in split_object(data).items() if text != defaults.get(key)})
-        return _with_parts(data, {field.key: (given.get(field.name), field.shape) for field in shape.fields})
+        classes.add(shape.origin)
+        named = value.model_fields_set if is_pydantic(type(value)) else () if fields else given
+        kept = {field.key for field in shape.fields if field.name in named or field.key in named}
+        members = split_object(data).items()
+        data = _object({key: text for key, text in members if key in kept or text != defaults.get(key)})
+        return _with_parts(
+            data, {field.key: (given.get(field.name), field.shape) for field in shape.fields}, classes
+        )
     item = shape.arguments[-1] if shape.form in (Form.ARRAY, Form.MAPPING) else shape_of(Any)
     pairs = (
         value.items()
         if isinstance(value, Mapping)
         else enumerate(value if isinstance(value, Collection) else ())
     )
-    return _with_parts(data, {str(key): (part, item) for key, part in pairs})
+    return _with_parts(data, {str(key): (part, item) for key, part in pairs}, classes)
 
 
-def _with_parts(data: bytes, parts: Mapping[str, tuple[Any, Shape]]) -> bytes:
+def _with_parts(data: bytes, parts: Mapping[str, tuple[Any, Shape]], classes: set[Any]) -> bytes:
     """Reduce the members of an object by name, or the items of an array in order."""
     if data.startswith(b"["):
         pairs = zip(split_array(data), parts.values(), strict=True)
-        return b"[%b]" % b",".join(_reduced(value, text, shape) for text, (value, shape) in pairs)
+        return b"[%b]" % b",".join(_reduced(value, text, shape, classes) for text, (value, shape) in pairs)
     if b"{" not in data[1:]:
         return data
     members = split_object(data)
     for key in members.keys() & parts.keys():
-        members[key] = _reduced(parts[key][0], members[key], parts[key][1])
+        members[key] = _reduced(parts[key][0], members[key], parts[key][1], classes)
     return _object(members)
 
 

@@ -822,6 +822,8 @@ class KeyReservation(Record):
     """The digests of the request without its input: as sent, as the caller gave it, and as declared."""
     given_digest: bytes = b""
     """The digest of the request without the options that its handler supplied. Empty before format 4."""
+    default_checksums: tuple[int, ...] = ()
+    """See ``CreateExecutionArgs``."""
 
     @property
     def identity(self) -> str:

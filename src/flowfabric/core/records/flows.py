@@ -56,6 +56,8 @@ class Flow(Record):
     """``calls_sha256`` without the options that handlers supply, if the flow has an idempotency key."""
     reduced_sha256: bytes = b""
     """``given_sha256`` with the members' reduced digests, if any member has one."""
+    default_checksums: tuple[int, ...] = ()
+    """See ``CreateExecutionArgs``."""
     sealed_at: int | None = None
     """The time at which the flow was sealed. A sealed flow accepts no more members or edges."""
     tags: dict[str, str] = {}

@@ -28,7 +28,7 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core import records
-from flowfabric.core.call_digests import DIGEST_BYTES, is_same_call
+from flowfabric.core.call_digests import DIGEST_BYTES, have_same_defaults, is_same_call
 from flowfabric.core.commands import (
     KeyReserved,
     RebindIdempotencyKeyArgs,
@@ -401,6 +401,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
     work.require_namespace(args.namespace)
     identity = key_reservation_identity(args.namespace, args.idempotency_key)
     bound = work.read(KeyReservation, identity)
+    defaults = () if args.submission is None else args.submission.default_checksums
     if bound is not None and _bound_until(work, bound) > work.now:
         known = bound.digest, bound.declared_digest
         if (
@@ -409,6 +410,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             and _declared_digest(work, args, checks_input=False) not in known
         ):
             calls, options = _digests_apart(work, args.submission)
+            calls = calls if have_same_defaults(bound.default_checksums, defaults) else calls[:2]
             if not is_same_call(calls, bound.call_digests) or set(options).isdisjoint(bound.option_digests):
                 raise errors.IdempotencyConflict(
                     idempotency_key=args.idempotency_key, execution_id=bound.execution_id
@@ -437,6 +439,7 @@ def reserve_idempotency_key(work: Work, args: ReserveIdempotencyKeyArgs) -> KeyR
             digest=args.digest,
             declared_digest=b"" if declared_digest == args.digest else declared_digest,
             call_digests=calls,
+            default_checksums=defaults,
             option_digests=options,
             given_digest=_given_digest(args),
             created_at=work.now,

@@ -19,6 +19,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowArgs,
     SubmitFlowResult,
 )
+from flowfabric.core.call_digests import have_same_defaults
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.payload_marks import without_marks
@@ -141,8 +142,11 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         ) and not (
             flow.calls_sha256 == _calls_digest(work, args)
             or flow.given_sha256 == _calls_digest(work, args, is_as_given=True)
-            or _calls_digest(work, args, is_as_given=True, is_reduced=True)
-            in (flow.given_sha256, flow.reduced_sha256)
+            or (
+                have_same_defaults(flow.default_checksums, _default_checksums(args))
+                and _calls_digest(work, args, is_as_given=True, is_reduced=True)
+                in (flow.given_sha256, flow.reduced_sha256)
+            )
         ):
             raise errors.IdempotencyConflict(flow_id=args.flow_id)
         return created
@@ -171,6 +175,7 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     if is_keyed(flow):
         flow.given_sha256 = _calls_digest(work, args, is_as_given=True)
         if any(submission.reduced_digest for submission in args.executions):
+            flow.default_checksums = _default_checksums(args)
             flow.reduced_sha256 = _calls_digest(work, args, is_as_given=True, is_reduced=True)
     if flow.graph is None:
         add_edges(
@@ -192,6 +197,10 @@ def check_flow(work: Work, args: CheckFlowArgs) -> SubmitFlowResult:
     work.writes.clear()
     work.events.clear()
     return outcome
+
+
+def _default_checksums(args: SubmitFlowArgs) -> tuple[int, ...]:
+    return tuple(sorted({checksum for member in args.executions for checksum in member.default_checksums}))
 
 
 def _calls_digest(
