@@ -13,5 +13,6 @@ from flowfabric.engine import ids
 async def test_submissions_share_a_partition_in_short_runs(monkeypatch, sticky_s, fewest, most):
     monkeypatch.setattr(ids, "STICKY_S", sticky_s)
     async with FlowFabric("memory://") as ff:
+        ff.handler(name="job")(lambda number: number)
         runs = await ff.submit_many("job", list(range(20 * ids.STICKY_IDS)))
     assert fewest <= len(list(groupby(partition_of(run.execution_id) for run in runs))) <= most
