@@ -76,13 +76,15 @@ def fail_afterwards():
 
 
 @pytest.fixture
-def events():
+def events(monkeypatch):
     events = []
 
     class InMemory(Transport):
         def capture_envelope(self, envelope):
             events.extend(filter(None, [envelope.get_event()]))
 
+    unpatched = logging.Logger.callHandlers
+    monkeypatch.setattr(logging.Logger, "callHandlers", unpatched)  # Sentry never removes its patch.
     sentry_sdk.init(
         "http://key@127.0.0.1/1",
         transport=InMemory,
@@ -90,6 +92,8 @@ def events():
         default_integrations=False,
         release="1",
     )
+    if logging.Logger.callHandlers is unpatched:
+        LoggingIntegration.setup_once()
     yield events
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
