@@ -157,5 +157,6 @@ nav:
       - repository/CONTRIBUTING.md
       - contributing/internals.md
       - contributing/design.md
+      - contributing/combinations.md
       - contributing/store-design.md
       - repository/RELEASING.md

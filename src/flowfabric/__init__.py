@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.carried import Carried
     from flowfabric.handlers.dependencies import Depends
     from flowfabric.handlers.exceptions import Fatal, Retry
-    from flowfabric.handlers.failures import Failure
+    from flowfabric.handlers.failures import Ending, Failure
     from flowfabric.handlers.overlap import Batch, Debounce
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
 
@@ -49,6 +49,7 @@ __all__ = [
     "Decision",
     "Declaration",
     "Depends",
+    "Ending",
     "Every",
     "ExponentialBackoff",
     "Failure",

@@ -50,7 +50,7 @@ from flowfabric.contracts.questions import (
     RequestApprovalArgs,
     RevokeAnswerArgs,
 )
-from flowfabric.contracts.rollback import BeginRollbackArgs
+from flowfabric.contracts.rollback import BeginRollbackArgs, FixResultArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs, SendSignalArgs
 from flowfabric.contracts.streams import BestEffortMode, SummaryMode, TailFramesArgs
 from flowfabric.contracts.suspensions import (
@@ -460,6 +460,18 @@ async def rolling_back(caller):
     await completed(caller, claim)
 
 
+async def cleaning_up_after_success(caller):
+    claim = await started(caller)
+    entry = {**held(claim), "name": "release", "value": b"1"}
+    await caller.ask(
+        RecordStepArgs(**entry, ordinal=0, compensation=CompensationState.REGISTERED, is_on_end=True)
+    )
+    await caller.ask(FixResultArgs(**held(claim), result_payload=b"7"))
+    await caller.ask(CancelExecutionArgs(execution_id=claim.execution_id, reason="too late"))
+    await caller.ask(RecordStepArgs(**entry, ordinal=1, compensation=CompensationState.DONE))
+    await completed(caller, claim)
+
+
 async def labelling_side_by_side(caller):
     claim = await started(caller)
     execution_id = claim.execution_id
@@ -509,6 +521,7 @@ SCENARIOS = [
     writing_frames_side_by_side,
     recording_steps,
     rolling_back,
+    cleaning_up_after_success,
     labelling_side_by_side,
 ]
 

@@ -39,6 +39,12 @@ LEAVES = {
         value = await step(at)
         await task.on_rollback('undo', int)
         return value, await step(at + 'z.')""",
+    "on_end": """
+        value = await step(at)
+        await task.on_end('release', released.append, at)
+        acquired.add(at)
+        await task.on_end('pause', task.sleep, 1)
+        return value, await step(at + 'z.')""",
 }
 NODES = {
     "sequence": "first = await A(at + 'a.')\nbuild_on(at + 'a.')\nreturn first, await B(at + 'b.')",
@@ -251,6 +257,7 @@ PLAIN_LEAVES = {
         with ThreadPoolExecutor(2) as pool:
             futures = [pool.submit(step, f'{at}{i}.', name=f'{at}{i}') for i in range(3)]
             return [one.result() for one in as_completed(futures)]""",
+    "on_end": "task.on_end('release', released.append, at)\nacquired.add(at)\nreturn step(at)",
 }
 PLAIN_NODES = {
     "sequence": "first = A(at + 'a.')\nbuild_on(at + 'a.')\nreturn first, B(at + 'b.')",
@@ -283,7 +290,7 @@ PLAIN_NODES = {
     "inside a step": "return task.step('block', lambda: repr(A(at + 'a.')))",
 }
 
-OUTSIDE_STEPS = {"task.now", "thread pool", "compensation"}
+OUTSIDE_STEPS = {"task.now", "thread pool", "compensation", "on_end"}
 """In a step the clock is not recorded, a pool's threads do not know that they are in one, and no compensation
 can be registered."""
 TIMED = {

@@ -79,7 +79,7 @@ class TrivialTask:
     async def progress(self, *_, **__):
         pass
 
-    now = note = on_rollback = progress
+    now = note = on_rollback = on_end = progress
 
 
 class TrivialSyncTask:
@@ -109,4 +109,4 @@ class TrivialSyncTask:
     def progress(self, *_):
         pass
 
-    sleep = progress
+    sleep = on_end = progress

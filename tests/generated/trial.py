@@ -77,7 +77,7 @@ class Trial:
         """The steps whose results the handler has had."""
         self.begun = self.moves = self.runs = 0
         self.is_last_run = False
-        self.undone = []
+        self.undone, self.acquired, self.released = [], set(), []
         self.kept = []
         """Coroutines, so that no run has the addresses of the one before, as in another process."""
 
@@ -148,7 +148,9 @@ class Trial:
         self.is_last_run, runs = True, self.runs
         await self.sim.crash()
         await (run.cancel() if self.program.is_rolled_back else run.signal("end"))
-        await self.sim.settle()
+        await self.sim.advance(HOUR)
+        if self.acquired - set(self.released) or len(set(self.released)) < len(self.released):
+            self.faults.append(f"it has acquired {sorted(self.acquired)}, and released {self.released}")
         assert self.runs > runs, "the handler did not run again"
         if self.program.is_rolled_back and self.undone != [True]:
             self.faults.append(f"the compensation ran {len(self.undone)} times")
@@ -195,6 +197,7 @@ class Trial:
         names["step"], names["work"] = (
             (run.plain_step, run.plain_work) if self.program.is_plain else (run.step, run.work)
         )
+        names["acquired"], names["released"] = self.acquired, self.released
         exec(self.program.source, names)  # noqa: S102 - generated here
         try:
             yield names

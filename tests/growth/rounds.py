@@ -208,6 +208,11 @@ async def on_rollback(ff, task, number):
     await task.on_rollback("undo", echo, await task.step("do", echo, number))
 
 
+@round_
+async def on_end(ff, task, number):
+    await task.on_end("release", echo, await task.step("acquire", echo, number))
+
+
 # Groups
 
 

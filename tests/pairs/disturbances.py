@@ -128,7 +128,7 @@ async def _replay_with_journal(trial):
     try:
         await trial.run.replay(keep_journal=True)
     except errors.ReplayNotAllowed as error:
-        if not (life.rolls_back and trial.ledger.main_of(life).registered):
+        if not ((life.rolls_back or life.state == "completed") and trial.ledger.main_of(life).registered):
             trial.ledger.complaints.append(f"nothing was rolled back, but the replay is refused: {error}")
     else:
         life.due, life.rolls_back = "completed", True

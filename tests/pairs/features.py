@@ -112,6 +112,14 @@ async def compensation(task, world):
     return seats
 
 
+@feature
+async def on_end(task, world):
+    await world.on_end("record the outcome")
+    desk = await task.step("desk", world.effect, "desk")
+    await world.on_end("free the desk")
+    return desk
+
+
 # Waits
 
 

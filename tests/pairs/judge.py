@@ -99,13 +99,18 @@ def compensations_run_once_in_reverse(ledger, undisturbed):
         life, own = execution.life, [one for one in ledger.effects if one.execution is execution]
         undone = list({one.key: one.name for one in own if one.undoes}.values())
         expected = []
+        left = _left_to_others(ledger, life) if execution.kind == "main" else ()
+        names = [name for name in execution.offered if name in execution.registered or name in undone]
         if execution.state in ("failed", "cancelled") and (execution.kind != "main" or life.rolls_back):
-            left = _left_to_others(ledger, life) if execution.kind == "main" else ()
-            names = [name for name in execution.offered if name in execution.registered or name in undone]
             expected = [name for name in reversed(names) if name not in left]
+        elif execution.state == "completed":
+            expected = [name for name in reversed(names) if name in execution.at_every_end - set(left)]
+            expected = expected if life.rolls_back else expected[: len(undone)]
+        if execution.endings - {execution.state}:
+            yield f"{execution.name!r} of {life.name} is {execution.state}, but has read {execution.endings}"
         if undone != expected:
             yield f"{execution.name!r} of {life.name} is {execution.state}; it undid {undone}, not {expected}"
-        if execution.kind == "main" and undone:
+        if execution.kind == "main" and undone and execution.state != "completed":
             began = next(one.at for one in own if one.undoes)
             for late in ledger.effects_of(life):
                 is_own_undoing = late.undoes and late.execution is execution
@@ -209,4 +214,6 @@ def _left_to_others(ledger, life):
     )
     if fork is None or (fork is not life and fork.state != "completed"):
         return set()
-    return {name for name, at in ledger.main_of(fork.fork.original).registered.items() if at < fork.fork.at}
+    original = ledger.main_of(fork.fork.original)
+    shared = {name for name, at in original.registered.items() if at < fork.fork.at}
+    return shared if fork is life else shared - original.at_every_end

@@ -54,6 +54,8 @@ class Execution:
         state: the last public state that was read.
         offered: the compensations that the handler has begun to register, in order.
         registered: the position at which ``on_rollback`` first returned, by compensation.
+        at_every_end: the compensations from ``on_end``.
+        endings: the states that those have read from ``task.ending``.
     """
 
     kind: str
@@ -62,6 +64,8 @@ class Execution:
     state: str = "unread"
     offered: list[str] = field(default_factory=list)
     registered: dict[str, int] = field(default_factory=dict)
+    at_every_end: set[str] = field(default_factory=set)
+    endings: set[str] = field(default_factory=set)
 
 
 @dataclass(eq=False)

@@ -229,7 +229,12 @@ class Trial:
         self._cut_off()
         with suppress(errors.ExecutionNotActive):  # it has completed first
             await self.run.cancel(rollback=rollback)
-            life.due, life.rolls_back = "cancelled", rollback
+            view = await self.run.view()
+            is_fixed = view.public_state == "completed" or (
+                view.rollback and view.rollback.outcome == "success"
+            )
+            life.due = "completed" if is_fixed and self.ledger.main_of(life).at_every_end else "cancelled"
+            life.rolls_back = rollback
 
     async def deploy(self, fits):
         self.version, self.fits = self.version + 1, fits

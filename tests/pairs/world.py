@@ -96,6 +96,19 @@ class World:
         await self._task.on_rollback(name, through, lambda name: self._write(name, undoes=True), name)
         self.execution.registered.setdefault(name, self._trial.ledger.position())
 
+    async def on_end(self, name):
+        """Register a compensation that also runs after success, and needs the dependency."""
+
+        def release():
+            self.execution.endings.add(self._task.ending.state)
+            self.connection.use(lambda: self._write(name, undoes=True))
+
+        if name not in self.execution.offered:
+            self.execution.offered.append(name)
+        self.execution.at_every_end.add(name)
+        await self._task.on_end(name, release)
+        self.execution.registered.setdefault(name, self._trial.ledger.position())
+
     def job(self, name, duration=0, fails=False):
         """The input of another handler: it has two effects, between which it sleeps or fails."""
         return {"name": name, "part": self.part, "duration": duration, "fails": fails}

@@ -148,6 +148,8 @@ class JournalEntry(Value):
     """The revision of the input under which the entry was recorded."""
     basis: Amount = 0
     """A digest of the code and the data from which the call's arguments came, or 0 if they may vary."""
+    is_on_end: bool = False
+    """Whether the entry registers a compensation that also runs after success."""
 
 
 class CachedEntry(Value):
@@ -242,6 +244,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """The calls to report in ``drift`` events, unless this entry is already recorded."""
     doubtful_compensation: OptionalName = ""
     """The name to report in an event of this name, if a compensation has run after a cut task group."""
+    is_on_end: bool = False
+    """See ``JournalEntry.is_on_end``."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

@@ -44,8 +44,8 @@ from flowfabric.contracts.limits import (
 from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import Partition, PartitionKey, parse_partition_key
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
-from flowfabric.contracts.rollback import RollbackInfo
-from flowfabric.contracts.states import AttemptType
+from flowfabric.contracts.rollback import RollbackCause, RollbackInfo
+from flowfabric.contracts.states import AttemptType, TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
 from flowfabric.errors import InvalidInput
 
@@ -363,6 +363,12 @@ class ClaimedWork(Value):
     """Whether a server has masked secrets in this data. It never does so for a worker."""
     input_binding: InputBinding | None = None
     """The parameters for which the input was accepted. None if an earlier release accepted it."""
+    rollback_cause: RollbackCause | None = None
+
+    @property
+    def has_fixed_result(self) -> bool:
+        """Whether the handler has returned already, so that only its ``on_end`` functions remain."""
+        return self.rollback is not None and self.rollback.outcome is TerminalOutcome.SUCCESS
 
     @property
     def idempotency_key(self) -> str:

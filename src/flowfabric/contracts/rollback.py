@@ -5,7 +5,16 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from flowfabric.contracts.base import Command, Outcome, Value
-from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, LeaseFence, Name, TimestampMs
+from flowfabric.contracts.executions import ResultPayload
+from flowfabric.contracts.ids import (
+    Amount,
+    AttemptIndex,
+    ExecutionId,
+    LeaseFence,
+    Name,
+    OptionalName,
+    TimestampMs,
+)
 from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.states import TerminalOutcome
 
@@ -14,7 +23,10 @@ class RollbackInfo(Value):
     """The progress of an execution's rollback."""
 
     outcome: TerminalOutcome
-    """The outcome that the execution will have once all its compensations have run."""
+    """The outcome that the execution will have once all its compensations have run.
+
+    If it is a success, only the compensations from ``on_end`` run, and ``total`` counts those.
+    """
     requested_at: TimestampMs
     done: Amount
     total: Amount
@@ -30,6 +42,31 @@ class RollbackInfo(Value):
     """
     is_trusted: bool = False
     """Whether a replay with ``trust_journal`` has allowed the doubtful compensations to run."""
+
+
+class RollbackCause(Value):
+    """The reason, category and failed step of a rollback's pending outcome."""
+
+    reason: str = ""
+    category: str = ""
+    step: str = ""
+
+
+class FixResultArgs(Command[RollbackInfo]):
+    """Store a handler's result before its ``on_end`` functions run. The caller keeps the lease.
+
+    The fields are those of ``CompleteExecutionArgs``, which later ends the execution with these values.
+    """
+
+    execution_id: ExecutionId
+    fence: LeaseFence
+    attempt_index: AttemptIndex
+    result_payload: ResultPayload | None = None
+    result_encoding: OptionalName | None = None
+    writes_state: bool = False
+    state_payload: ResultPayload | None = None
+    state_encoding: OptionalName | None = None
+    state_set_after: Amount = 0
 
 
 class RollbackBegun(Outcome, tag="Begun"):

@@ -47,15 +47,15 @@ def format_to_begin(formats: Collection[int]) -> int:
 
 def can_read(formats: Collection[int], execution: Execution) -> bool:
     """Return whether a worker reads the execution's journal, or the journal has not begun."""
-    return execution.journal_format in formats or not execution.version
+    return execution.worker_format in formats or not execution.version
 
 
 def require_readable(formats: Collection[int], execution: Execution) -> None:
     """Raise ``CapabilityMismatch`` if the journal has begun in a format that the worker does not read."""
     if not can_read(formats, execution):
         raise errors.CapabilityMismatch(
-            f"The worker does not read journal format {execution.journal_format}. Claim the execution with a "
+            f"The worker does not read journal format {execution.worker_format}. Claim the execution with a "
             "worker that lists this format in journal_formats.",
             execution_id=execution.execution_id,
-            journal_format=execution.journal_format,
+            journal_format=execution.worker_format,
         )

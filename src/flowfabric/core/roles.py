@@ -80,7 +80,7 @@ class Role(StrEnum):
     RESERVATION = "reservation"
     """The first reservation of a ``task.reserve`` block."""
     COMPENSATION = "compensation"
-    """The position of a compensation among those that ``on_rollback`` has registered."""
+    """The position of a compensation among those that ``on_rollback`` and ``on_end`` have registered."""
 
     # Attachments
 
@@ -383,7 +383,7 @@ def step_title(name: str) -> str:
     """
     own = split(name)[1]
     owner = owner_of(own) if attachment_role(own) is Role.UNDO else None
-    return unescape(own if owner is None else owner[0].removeprefix("on_rollback "))
+    return unescape(own if owner is None else re.sub("^on_(rollback|end) ", "", owner[0]))
 
 
 def attachment_role(name: str) -> Role | None:

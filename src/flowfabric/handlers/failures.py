@@ -1,4 +1,4 @@
-"""The input of a failure hook."""
+"""The descriptions of an execution's end: the input of a failure hook, and ``task.ending``."""
 
 from __future__ import annotations
 
@@ -37,3 +37,20 @@ class Failure(Generic[T]):
     generation: int | None = None
     ended_at: datetime | None = None
     superseded_by: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ending:
+    """How an execution is about to end. Compensations and ``on_end`` functions read it as ``task.ending``.
+
+    Attributes:
+        state: the state that the execution will have.
+        reason: why it failed or was cancelled, or an empty string.
+        category: the failure's category, such as ``timeout``, or an empty string.
+        step: the name of the step that failed, or an empty string.
+    """
+
+    state: Literal["completed", "failed", "expired", "cancelled", "skipped"]
+    reason: str = ""
+    category: str = ""
+    step: str = ""

@@ -168,6 +168,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "heartbeat_worker",
         "hold_back_execution",
         "begin_rollback",
+        "fix_result",
         "issue_claim_grant",
         "issue_grant_and_claim",
         "issue_reclaim_grant",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.core.cron import scheduled_time
+from flowfabric.handlers.failures import Ending
 from flowfabric.handlers.signatures import TaskParameter
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.runtime import Runtime
@@ -81,6 +82,11 @@ class TaskBase(TaskParameter):
             InvalidInput: the key was read outside a step, or in a thread without the step's context.
         """
         return self._runtime.step_key
+
+    @property
+    def ending(self) -> Ending | None:
+        """How the execution will end, once its compensations or ``on_end`` functions run. None before."""
+        return self._runtime.ending
 
     @property
     def scheduled_at(self) -> datetime | None:

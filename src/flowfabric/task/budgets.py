@@ -50,6 +50,10 @@ class Spending:
         """Whether a budget is known to be closed, so that the handler's new calls must wait."""
         return bool(self._closed)
 
+    def exempt(self) -> None:
+        """Stop waiting for closed budgets, because only compensations remain."""
+        self._closed.clear()
+
     def note_payment(self) -> None:
         """Record that the current code is making a paid call, which a re-run would repeat."""
         self._paid.add(_innermost_try())

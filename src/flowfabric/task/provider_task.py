@@ -23,6 +23,8 @@ class ProviderTask:
     A provider runs outside the handler's event order, so a call of it could not be journalled.
     """
 
+    ending = None
+
     def __init__(self, claim: ClaimedWork) -> None:
         self.execution_id, self.kind, self.lane = claim.execution_id, claim.execution_kind, claim.lane_id
         self.tags, self.version, self.lock = claim.tags, claim.version, claim.lock

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.handlers.failures import Ending
     from flowfabric.reruns.branches import BranchingRun
     from flowfabric.task.journal.deployment import Deployment
     from flowfabric.task.leases.engine import LeasedEngine
@@ -92,11 +93,13 @@ class Runtime:
             ``task.fence``.
         has_varying_result: whether an integration has returned a value that differs in a re-run.
         last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
+        ending: the value of ``task.ending``.
         arguments: the handler's decoded input, by parameter.
         dependencies: the values of its dependencies, by parameter.
     """
 
     has_read_lease = has_varying_result = False
+    ending: Ending | None = None
     last_outcome_at: int | None = None
     arguments: Mapping[str, Any] = MappingProxyType({})
     dependencies: Mapping[str, Any] = MappingProxyType({})

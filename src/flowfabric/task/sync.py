@@ -119,6 +119,10 @@ class SyncTask(Claimed):
         """
         self._runtime.block_on(self._task.on_rollback(name, function, *args, **kwargs))
 
+    def on_end(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Register a compensation that also runs after success; see ``Task.on_end``."""
+        self._runtime.block_on(self._task.on_end(name, function, *args, **kwargs))
+
     @overload
     def gather(
         self, first: Callable[[], T] = ..., /, *, return_exceptions: Literal[False] = False

@@ -190,6 +190,20 @@ class Task(Claimed):
             self._runtime, name, call_of("on_rollback", name, function, args, kwargs), self._options
         )
 
+    async def on_end(
+        self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Register a compensation that also runs after success. Use it in place of a step in ``finally``.
+
+        It takes the arguments of ``on_rollback``, and runs in one reverse order with those compensations.
+        The function can read the outcome from ``task.ending``; a later cancellation does not change it.
+
+        Raises:
+            InvalidInput: this method was called inside a step.
+        """
+        call = call_of("on_end", name, function, args, kwargs)
+        await rollback.on_rollback(self._runtime, name, call, self._options, is_on_end=True)
+
     @overload
     async def gather(
         self, first: Awaitable[T] = ..., /, *, return_exceptions: Literal[False] = False

@@ -7,11 +7,13 @@ import logging
 import sys
 import traceback
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from flowfabric import errors
 from flowfabric._moved import MOVED
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
+from flowfabric.core.contract import Rule
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.stored_errors.exceptions import RemoteTraceback
@@ -172,3 +174,17 @@ def printable(text: str) -> str:
 def printable_name(text: str) -> str:
     """Prepare text for storage as a name: remove unprintable characters and truncate it."""
     return "".join(filter(str.isprintable, text))[:NAME_CHARS_MAX]
+
+
+_warned_of_cleanup: Final[WeakSet[Handler[..., Any]]] = WeakSet()
+
+
+def warn_of_call_in_cleanup(handler: Handler[..., Any], name: str) -> None:
+    """Warn once that a handler has made a call while a suspension was unwinding it."""
+    if handler not in _warned_of_cleanup:
+        _warned_of_cleanup.add(handler)
+        problem = (
+            "the handler %r calls %r in a finally block around a wait, and that call is skipped if the run "
+            "is cancelled or expires while it waits"
+        )
+        log.warning(Rule.CLEANUP.cited(problem, "Register it with task.on_end"), handler.kind, name)

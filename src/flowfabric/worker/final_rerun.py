@@ -61,7 +61,7 @@ class FinalReruns:
         handler = self._handlers.get(claim.execution_kind)
         if handler is None or handler.strict is False or claim.is_strictness_waived or not handler.takes_task:
             return await run()
-        key = claim.execution_id, claim.replay_count, claim.rollback is None
+        key = claim.execution_id, claim.replay_count, claim.rollback is None or claim.has_fixed_result
         outcome = self._verdicts.get(key) or await run()
         if isinstance(outcome, (CompleteExecutionArgs, Failed)) and claim.rollback is None:
             outcome = await self._rerun(worker, handler, leased, slot, outcome) or outcome
@@ -121,7 +121,8 @@ class _FinalLease(Lease):
 
     def __init__(self, real: Lease, now_ms: int) -> None:
         super().__init__(
-            replace(real.claim, lease_expires_at=now_ms + real.claim.lease_ttl_ms), real.asked_at
+            replace(real.claim, rollback=None, lease_expires_at=now_ms + real.claim.lease_ttl_ms),
+            real.asked_at,
         )
         self.threads, self.hides_values = real.threads, real.hides_values
 

@@ -22,18 +22,26 @@ from flowfabric.core.input_bindings import Input, current_binding
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
+from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.threads import HandlerThread, run_in_thread
 from flowfabric.reruns.unwinding import AWAITED_S, end_tasks, unwinding_of
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
-from flowfabric.task.calls.rollback import roll_back
+from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.steps import call_in_process
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
-from flowfabric.worker.failures import FINAL, category_of, describe, printable, printable_name
+from flowfabric.worker.failures import (
+    FINAL,
+    category_of,
+    describe,
+    printable,
+    printable_name,
+    warn_of_call_in_cleanup,
+)
 from flowfabric.worker.format_4_inputs import with_named_input
 from flowfabric.worker.outcomes import Outcome, outcome_of
 
@@ -102,6 +110,8 @@ class Invocation:
     _origin: tuple[str, Failure | None] = "", None
     _new_state: tuple[bytes | None, str | None] | None = None
     _state_set_after = 0
+    _fixed: CompleteExecutionArgs | None = None
+    """The completion whose result is stored already, because ``on_end`` functions have followed it."""
 
     def __init__(
         self,
@@ -144,8 +154,10 @@ class Invocation:
             finally:
                 if self._run_with_tasks is not None:
                     await end_tasks(self._run_with_tasks, leased.lease.interrupted_at)
-            return outcome_of(leased.lease, await self._completion(value))
+            return outcome_of(leased.lease, self._fixed or await self._completion(value))
         except BaseException as error:  # noqa: BLE001 - no exception from a handler may stop the worker
+            if leased.lease.call_in_cleanup:
+                warn_of_call_in_cleanup(handler, leased.lease.call_in_cleanup)
             if leased.resident is not None and isinstance(error, Interrupt):
                 # A long run is in the oldest generation, so its variables would outlive it for a long time.
                 clear_frames(error.__traceback__)
@@ -155,6 +167,7 @@ class Invocation:
         """Call the handler while its dependencies are open.
 
         A rollback is never retried as an attempt is, so it must not fail because of a dependency.
+        But no run completes whose dependency has failed to close, which may be a failed commit.
         """
         handler, lease, claim = self.handler, self.leased.lease, self.leased.lease.claim
         name = f"flowfabric-handler {claim.execution_id}"
@@ -174,7 +187,7 @@ class Invocation:
         except Exception as error:
             if claim.rollback is not None and not is_called and category_of(error) != FINAL[Fatal]:
                 lease.hold_back(f"its rollback waits for a dependency that has failed: {describe(error)}")
-            if claim.rollback is None or not has_returned:
+            if claim.rollback is None or claim.has_fixed_result or not has_returned:
                 raise
             log.exception("%s is rolled back, but a dependency has failed to close", claim.execution_id)
         return value
@@ -253,11 +266,25 @@ class Invocation:
             # A re-run does not repeat the calls of asyncio tasks that outlive the handler.
             run.run_calls = None
         if runtime.has("journal"):
-            await runtime.journal.end_run(stores_order=worker.reruns_at_end)
-            self._unreached_steps = printable(runtime.matcher.unreached_steps())
-            if runtime.has("state"):
-                self._new_state, self._state_set_after = runtime.state.new, runtime.state.set_after
+            await self._end_journal(runtime, value)
         return value
+
+    async def _end_journal(self, runtime: Runtime, value: Any) -> None:
+        """Finish the journal of a handler that has returned, and run its ``on_end`` functions."""
+        has_on_end = bool(runtime.journal.compensations.on_end)
+        await runtime.journal.end_run(stores_order=self._worker.reruns_at_end or has_on_end)
+        self._unreached_steps = printable(runtime.matcher.unreached_steps())
+        if runtime.has("state"):
+            self._new_state, self._state_set_after = runtime.state.new, runtime.state.set_after
+        if not has_on_end or self.leased.lease.is_interrupted:
+            return
+        try:
+            with engine_code():
+                self._fixed = await self._completion(value)
+            await run_on_end(runtime, self._fixed, is_async=self.handler.is_async)
+        except BaseException as error:
+            await self._end_steps(runtime, error)
+            raise
 
     async def _invoke(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         handler = self.handler

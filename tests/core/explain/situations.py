@@ -155,6 +155,10 @@ def cancelled(by, reason="no longer needed"):
     return ended(TerminalOutcome.CANCELLED, cancelled_by=by, cancellation_reason=reason)
 
 
+def fixed_result():
+    return {"rollback": record(records.Rollback, outcome=TerminalOutcome.SUCCESS, done=1), "on_end_count": 2}
+
+
 def rollback(**fields):
     return {"rollback": record(records.Rollback, outcome="failed", done=1, **fields), "compensations": 3}
 
@@ -290,6 +294,8 @@ SITUATIONS = {
     "a revoked lease": leased(
         lease={"state": LeaseState.REVOKED, "revoke_reason": "it hangs"}, workers=worker()
     ),
+    "on_end": asleep(MINUTE, **fixed_result()),
+    "failed in on_end": ended(TerminalOutcome.FAILED, **FAILED, **fixed_result()),
     "a rollback": leased(**rollback()),
     "a rollback that sleeps": asleep(MINUTE, **rollback()),
     "a rollback of children": blocked(

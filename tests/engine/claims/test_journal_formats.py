@@ -357,3 +357,16 @@ async def test_a_reclaim_grant_needs_the_format_of_the_journal(bed):
     ids = {"execution_id": execution_id, "lease_id": bed.new_id(), "attempt_id": bed.new_id()}
     await bed.execute(ReclaimExecutionArgs(**WHO, **ids, lane_id=LANE, lease_ttl_ms=TTL_MS))
     assert (await bed.execution(execution_id)).lease_epoch == 2
+
+
+async def with_on_end(bed, claim):
+    await record(bed, claim, "release", compensation=CompensationState.REGISTERED, is_on_end=True)
+    await resumed(bed, claim)
+
+
+@pytest.mark.parametrize("use", [with_on_end])
+async def test_an_older_journal_that_uses_a_newer_feature_needs_a_newer_worker(bed, use):
+    await resumed(bed, await begin(bed, FORMAT_4))
+    await use(bed, *await claims(bed, CURRENT))
+    assert not await claims(bed, FORMAT_4)
+    assert await claims(bed, CURRENT)

@@ -51,6 +51,26 @@ async def compensations(case):
 
 
 @handler()
+async def tidy(task: Task, job: Job) -> None:
+    async def release(name: str) -> None:
+        with trying(task, f"undo {name}", 0.4):
+            assert task.ending.state == job.part
+            await asyncio.sleep(0.4)
+
+    for name in BOOKINGS:
+        await step(task, name)
+        await task.on_end(f"undo {name}", release, name)
+    if job.part == "failed":
+        raise Fatal("planned")
+
+
+@feature(check=check_compensations)
+async def on_end(case):
+    end = case.random.choice(["completed", "completed", "failed"])
+    await case.ends_as(await case.submit(tidy, end), end)
+
+
+@handler()
 async def endless(task: Task, job: Job) -> None:
     await step(task, "endless", action=asyncio.Event().wait)
 

@@ -267,6 +267,8 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
     holder = lease and f"{lease.worker_instance_id}, ends {shown_age(lease.expires_at, now)}"
     percent = "" if view.progress_pct is None else f"{view.progress_pct}% "
     stage = "rolling back" if view.completed_at is None else "rolled back"
+    if view.rollback and view.rollback.outcome == "success":
+        stage = "on_end functions done"
     return [
         ("execution", info.execution_id),
         ("kind", info.execution_kind),

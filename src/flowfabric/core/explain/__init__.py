@@ -35,7 +35,9 @@ def explain(facts: Facts) -> Explanation:
     reason = _primary_reason(facts)
     if facts.next_try is not None:
         reason = _with_next_try(reason, facts, facts.next_try)
-    if execution.rollback is not None:
+    if execution.has_fixed_result:
+        reason = _with_on_end(reason, execution)
+    elif execution.rollback is not None:
         reason = _with_rollback(reason, execution)
     elif (
         execution.deadline_at is not None and execution.deadline_at > facts.now and not is_terminal(execution)
@@ -161,6 +163,22 @@ def _with_overlap(reason: Reason, execution: Execution) -> Reason:
         )
         reason = replace(reason, advice=advice)
     return _extended(reason, sentence, overlap=summary)
+
+
+def _with_on_end(reason: Reason, execution: Execution) -> Reason:
+    rollback = execution.rollback
+    assert rollback is not None
+    if rollback.is_finished:
+        return reason
+    progress = f"{rollback.done} of {counted(execution.on_end_count, 'clean-up function')} done"
+    advice = reason.advice.replace(", or cancel the run.", ".").replace(", or cancel it.", ".")
+    if not is_terminal(execution):
+        advice = f"{advice} To skip the rest, cancel the run with --no-rollback.".lstrip()
+    elif execution.replay_count < replay_cap(execution):
+        advice = "To run the rest, replay the run from where it stopped (--keep-journal)."
+    details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.on_end_count}
+    sentence = f"The handler has returned: {progress}. {reason.sentence}"
+    return replace(reason, sentence=sentence, advice=advice, details=details)
 
 
 def _with_rollback(reason: Reason, execution: Execution) -> Reason:

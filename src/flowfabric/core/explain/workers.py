@@ -120,9 +120,7 @@ def explain_missing_worker(facts: Facts) -> Reason:
     elif not _workers_with_handler(facts):
         lack = f"None in {lane} has {_describe_handler(execution)}."
     elif not _readers(facts):
-        lack = (
-            f"Those in {lane} are too old to read its journal, which has format {execution.journal_format}."
-        )
+        lack = f"Those in {lane} are too old to read its journal, which has format {execution.worker_format}."
     else:
         lack = f"None in {lane} has all the capabilities that it needs: the best lacks "
         lack += f"{listing(_fewest_missing(facts))}."

@@ -10,6 +10,7 @@ import msgspec
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
@@ -231,6 +232,9 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """The number of compensations skipped because other executions share them."""
     is_finished: bool = False
     is_trusted: bool = False
+    failure_step: str = ""
+    first_child: int = 0
+    """After a success, the number of the first child that an ``on_end`` function submits."""
 
 
 class PastAttempt(Record):
@@ -591,6 +595,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """The start time for which the execution was still waiting when it ended. A replay waits for it too."""
     key_seed: str = ""
     """The digest from which the step keys derive, if the execution has an origin; see ``core.origins``."""
+    on_end_count: int = 0
+    """The number of the ``compensations`` that also run after success."""
+    needs_format_5: bool = False
+    """Whether the handler has used a feature that only workers of journal format 5 or later know."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -635,6 +643,21 @@ class Execution(Record, rename=SHORT_NAMES):
     def journal_id(self) -> str:
         """The id of the current journal. A replay that discards the journal starts a new journal."""
         return f"{self.execution_id}/{self.journal_generation}"
+
+    @property
+    def worker_format(self) -> int:
+        """The journal format that a worker must read in order to continue the execution."""
+        return max(self.journal_format, FORMAT_5) if self.needs_format_5 else self.journal_format
+
+    @property
+    def has_fixed_result(self) -> bool:
+        """Whether the handler has returned, and its rollback consists only of ``on_end`` functions."""
+        return self.rollback is not None and self.rollback.outcome is TerminalOutcome.SUCCESS
+
+    @property
+    def has_full_rollback(self) -> bool:
+        """Whether a rollback has begun that undoes the handler's steps."""
+        return self.rollback is not None and self.rollback.outcome is not TerminalOutcome.SUCCESS
 
     @property
     def is_undoing(self) -> bool:
@@ -718,7 +741,7 @@ class Execution(Record, rename=SHORT_NAMES):
         is done only once another worker has come across it, so that a store whose workers are all alike has
         one queue for the new and the resumed executions of a handler.
         """
-        parts = handler_for(self.execution_kind), str(self.version), str(self.journal_format)
+        parts = handler_for(self.execution_kind), str(self.version), str(self.worker_format)
         self.required_capabilities = (VERSION_MARK.join(parts), *self.capabilities)
 
 
@@ -786,6 +809,25 @@ class ExecutionResult(Record):
     @property
     def identity(self) -> str:
         return f"{self.execution_id}/{self.generation}"
+
+
+class PendingResult(Record):
+    """A handler's result and state while its ``on_end`` functions run; see ``FixResultArgs``."""
+
+    KIND = "pending_result"
+    LARGE = True
+
+    execution_id: str
+    result_payload: bytes | None = None
+    result_encoding: str | None = None
+    writes_state: bool = False
+    state_payload: bytes | None = None
+    state_encoding: str | None = None
+    state_set_after: int = 0
+
+    @property
+    def identity(self) -> str:
+        return self.execution_id
 
 
 class KeyReservation(Record):

@@ -39,6 +39,7 @@ class JournalRecord(Record):
     """Whether the handler had read its lock's state before it recorded the entry."""
     ended_at: int | None = None
     """The time at which a step failed, if that was before ``recorded_at``."""
+    is_on_end: bool = False
 
     @property
     def identity(self) -> str:

@@ -163,7 +163,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
             if child.outcome is TerminalOutcome.SUCCESS:
                 resume_children(work, child)
         child = work.edit(child)
-        is_rolling_back = child.rollback is not None and not _has_ended(child)
+        is_rolling_back = child.has_full_rollback and not _has_ended(child)
         child.parent = ParentLink(
             execution_id=parent.execution_id,
             group=group.first,
@@ -377,6 +377,8 @@ def _runs_again(parent: Execution, group: ChildGroup, *, resumes: bool) -> bool:
 
 def _is_compensation(parent: Execution, group: ChildGroup) -> bool:
     """Return whether the parent submitted the group during its rollback."""
+    if parent.rollback is not None and parent.has_fixed_result:
+        return group.first >= parent.rollback.first_child
     return parent.rollback is not None and group.lease_epoch > parent.rollback.lease_epoch
 
 
@@ -557,7 +559,7 @@ def read_child_group(work: Work, args: ReadChildGroupArgs) -> ChildGroupView:
             submit_from=submit_from,
             is_lost=is_lost and is_terminal(child),
             is_called_off=child.cancelled_by == OPERATOR_OVERRIDE,
-            is_undone=is_undone(child) or (child.rollback is not None and not is_terminal(child)),
+            is_undone=is_undone(child) or (child.has_full_rollback and not is_terminal(child)),
             undoes_cancellation=parent.undoes_cancellation,
         )
     failed = None if args.with_open else group.failed
@@ -647,7 +649,7 @@ def cancel_child_batch(work: Work, message: Message, locked: Container[Key]) -> 
             cancel(
                 work, work.edit(child), cancellation.reason, PARENT_CASCADE, rollback=cancellation.rollback
             )
-        elif child.outcome is TerminalOutcome.SUCCESS:
+        if child.outcome is TerminalOutcome.SUCCESS or child.has_fixed_result:
             cancel_children(work, child, cancellation.reason)
     if following is None and cancellation.spares_detached and _goes_on(work, parent):
         # A replay has overtaken this message.
@@ -706,7 +708,7 @@ def _goes_on(work: Work, execution: Execution) -> bool:
         if parent is None or group is None or not _is_needed(parent, group):
             return False
         execution = parent
-    return not is_terminal(execution) and execution.rollback is None
+    return not (is_terminal(execution) or execution.has_full_rollback)
 
 
 def _is_needed(parent: Execution, group: ChildGroup) -> bool:

@@ -112,7 +112,7 @@ def refuse_undone(original: Execution, entries: Iterable[JournalRecord], step: s
     """
     if _is_undone(original, entries):
         raise errors.ReplayNotAllowed(
-            f"The steps before {step!r} have been, or will be, undone by a rollback. "
+            f"The steps before {step!r} have been, or will be, undone by a rollback or by on_end. "
             "Fork from an earlier step, or replay the execution.",
             execution_id=original.execution_id,
         )
@@ -124,9 +124,11 @@ def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
     Entries from an earlier generation count as undone, because the original may have been rolled back and
     then replayed.
     """
-    is_rolled_back = original.rollback is not None or original.is_undone_elsewhere
+    is_rolled_back = original.has_full_rollback or original.is_undone_elsewhere
     return any(
-        is_rolled_back or entry.generation != original.journal_generation
+        is_rolled_back
+        or (entry.is_on_end and original.has_fixed_result)
+        or entry.generation != original.journal_generation
         for entry in entries
         if entry.compensation is not None
     )
@@ -187,7 +189,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork.fixed_inputs = original.fixed_inputs
     if args.entries:
         fork.set_version(original.version)
-        fork.journal_format = original.journal_format
+        fork.journal_format, fork.needs_format_5 = original.journal_format, original.needs_format_5
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))

@@ -149,9 +149,8 @@ def _record(
             note_use_of_state(work, execution)
         work.add(entry)
         if entry.compensation is CompensationState.REGISTERED:
-            work.edit(execution).compensations += 1
-            if work.edit(execution).compensations == 1:
-                report_compensations(work, work.edit(execution))
+            entry.is_on_end = step is not None and step.is_on_end
+            _count_compensation(work, work.edit(execution), entry)
         elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if step is not None:
@@ -168,6 +167,14 @@ def _record(
             requested_kind=role or kind,
         )
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop)
+
+
+def _count_compensation(work: Work, execution: Execution, entry: JournalRecord) -> None:
+    execution.compensations += 1
+    execution.on_end_count += entry.is_on_end
+    execution.needs_format_5 |= entry.is_on_end
+    if execution.compensations == 1:
+        report_compensations(work, execution)
 
 
 def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) -> None:
@@ -451,4 +458,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         role=record.role,
         full_name=record.full_name,
         input_revision=record.input_revision,
+        is_on_end=record.is_on_end,
     )

@@ -150,7 +150,7 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
     if args.keep_journal and is_undone(execution):
         raise errors.ReplayNotAllowed(
-            "A rollback has undone the execution's recorded steps. Replay it without the journal.",
+            "A rollback or on_end has undone the execution's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
         )
 

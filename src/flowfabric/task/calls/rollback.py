@@ -1,9 +1,10 @@
-"""Registering compensations with ``on_rollback``, and executing them in a rollback.
+"""Registering compensations with ``on_rollback`` and ``on_end``, and executing them in a rollback.
 
 Functions cannot be stored, so the journal records only that a compensation was registered, and when. To
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
 the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
 branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
+A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
 ``on_rollback``, or the code has changed. It is registered only if the re-run has also reached all stored
@@ -25,12 +26,22 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
+from msgspec.structs import asdict, replace
+
+from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY, CompleteExecutionArgs
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_5, CompensationState
-from flowfabric.contracts.rollback import ClaimCompensationArgs, CompensationLeft
+from flowfabric.contracts.rollback import (
+    ClaimCompensationArgs,
+    CompensationLeft,
+    FixResultArgs,
+    RollbackCause,
+)
 from flowfabric.core.contract import Rule
+from flowfabric.core.projection import project
 from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.state import PUBLIC_OF_OUTCOME
+from flowfabric.handlers.failures import Ending
 from flowfabric.reruns.branches import begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.threads import run_branch_in_thread, uninterrupted
@@ -73,16 +84,22 @@ MISSING_ADVICE: Final = (
 
 
 async def on_rollback(
-    runtime: Runtime, name: str, call: functools.partial[Any], options: StepOptions
+    runtime: Runtime,
+    name: str,
+    call: functools.partial[Any],
+    options: StepOptions,
+    *,
+    is_on_end: bool = False,
 ) -> None:
-    """Implement ``Task.on_rollback``. A branch that is being stopped may still register a compensation."""
+    """Implement ``on_rollback`` and ``on_end``. A branch that is being stopped may still call them."""
+    method = "on_end" if is_on_end else "on_rollback"
     if is_inside_step():
         raise arguments.refusal(
-            "name", name, "on_rollback outside of steps: a recorded step does not run again"
+            "name", name, f"{method} outside of steps: a recorded step does not run again"
         )
     journal = runtime.journal
     compensations = journal.compensations
-    journal_key = journal.next_key(f"on_rollback {name}", fingerprint=fingerprint_of_step, arguments=call)
+    journal_key = journal.next_key(f"{method} {name}", fingerprint=fingerprint_of_step, arguments=call)
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
     digest = bound_digest(call, runtime.sources) if is_digested else b""
     async with journal.call(journal_key, is_optional=True) as journal_call:
@@ -107,6 +124,7 @@ async def on_rollback(
             is_finished_work=follows_step and not journal_call.task.cancelling()
         )
         compensations.unstored[journal_key] = Compensation(name, 0, options, call, digest)
+        compensations.on_end.update([journal_key] if is_on_end else ())
         if compensations.replay is not None:
             return
         register = functools.partial(_register, runtime, journal_call.log)
@@ -146,7 +164,7 @@ async def _register(runtime: Runtime, log: GateLog | None) -> None:
             await runtime.state.copy_to_journal()
         for journal_key, new in unstored.items():
             compensations.registered.add(journal_key)
-            number = len(compensations.registered)
+            number = compensations.count = compensations.count + 1
             await journal.record_value(
                 journal_key,
                 Role.COMPENSATION,
@@ -154,6 +172,7 @@ async def _register(runtime: Runtime, log: GateLog | None) -> None:
                 int,
                 compensation=CompensationState.REGISTERED,
                 fingerprint=await _fingerprint(runtime, new.digest),
+                is_on_end=journal_key in compensations.on_end,
                 is_finished_work=True,
             )
             compensations.found[journal_key] = new._replace(number=number)
@@ -169,11 +188,44 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
     Raises:
         ExceptionGroup: some compensations failed permanently or were not found. All others have run.
     """
-    journal = runtime.journal
+    ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
+    await _run_compensations(runtime, ending, is_async=is_async)
+
+
+async def run_on_end(runtime: Runtime, completion: CompleteExecutionArgs, *, is_async: bool) -> None:
+    """Store the result of a handler that has returned, and execute its ``on_end`` functions under its lease.
+
+    Raises:
+        ExceptionGroup: as for ``roll_back``.
+    """
+    journal, lease = runtime.journal, runtime.leased.lease
+    journal.root.caller = runtime.run.caller = runtime.run.task  # A sync handler's thread has ended.
+    journal.compensations.begin_without_rerun()
+    if lease.timer is not None:
+        lease.timer.cancel()  # Only the store can tell whether a time limit precedes the result.
+    with engine_code():
+        await journal.save(journal.root_log)
+        journal.root_log.is_frozen = True
+        journal.root_log.gate.close()
+        if lease.claim.lock is not None:
+            await runtime.state.copy_to_journal()
+        rollback = await runtime.leased.execute(project(FixResultArgs, completion))
+    journal.claim = lease.claim = replace(lease.claim, rollback=rollback)
+    runtime.spending.exempt()
+    await _run_compensations(runtime, "a result", is_async=is_async)
+
+
+async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -> None:
+    """Execute the compensations that the handler has reached. ``ending`` describes how it has ended."""
+    journal, claim = runtime.journal, runtime.claim
     compensations = journal.compensations
     assert compensations.undoing is not None
-    ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
+    assert claim.rollback is not None
     runtime.leased.lease.require_write()
+    state: Any = PUBLIC_OF_OUTCOME[claim.rollback.outcome].value
+    runtime.ending = Ending(state=state, **asdict(claim.rollback_cause or RollbackCause()))
+    if claim.has_fixed_result:
+        compensations.keep_on_end()
     unreached = sorted(compensations.unreached | compensations.inherited)
     missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
@@ -205,7 +257,8 @@ async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: b
         failed += [(new.name, LookupError(doubt)) for new in compensations.unstored.values()]
     if failed:
         names = ", ".join(repr(name) for name, _ in failed)
-        raise ExceptionGroup(f"the rollback could not run {names}", [error for _, error in failed])
+        subject = "on_end" if claim.has_fixed_result else "the rollback"
+        raise ExceptionGroup(f"{subject} could not run {names}", [error for _, error in failed])
 
 
 def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:
@@ -272,13 +325,15 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
             ending = summary(error)
 
-    journal.repeats_failures, gate.timers.fires_timeouts = True, False
-    _ = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
+    has_returned = runtime.claim.has_fixed_result
+    journal.repeats_failures, gate.timers.fires_timeouts = not has_returned, False
+    running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
     with engine_code():
         try:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
-                has_all = not compensations.has_unreached
+                # A function may use variables that the handler has set just before it returned.
+                has_all = running.done() if has_returned else not compensations.has_unreached
                 if not await _is_at_work(runtime, at_locks=not has_all):
                     break
                 if has_all and not gate.is_busy:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Compensation(NamedTuple):
-    """A compensation registered by one call of ``on_rollback``."""
+    """A compensation registered by one call of ``on_rollback`` or ``on_end``."""
 
     name: str
     number: int
@@ -36,7 +36,9 @@ class Compensations:
 
     Attributes:
         registered: the journal keys of the compensations that any run has registered.
-        inherited: the keys of those from before a correction of the input, until this run has compared them.
+        on_end: the keys of those, and of the unstored ones, that also run after success.
+        count: the number of the latest registration.
+        inherited: the keys registered before a correction of the input, until this run has compared them.
         found: the registered compensations that this run has reached.
         unstored: the compensations that this run has reached, and that no run has registered yet.
         before_new_call: a function that registers ``unstored``, if that is put off until the next new call.
@@ -59,6 +61,8 @@ class Compensations:
             for entry in journal
             if entry.compensation is CompensationState.REGISTERED
         }
+        self.count = len(self.registered)
+        self.on_end = {(entry.name, entry.ordinal) for entry in journal if entry.is_on_end}
         self.inherited: set[JournalKey] = set()
         if claim.input_revision and claim.journal_format >= FORMAT_4 and not claim.trusts_journal:
             older = (entry for entry in journal if entry.input_revision != claim.input_revision)
@@ -80,6 +84,19 @@ class Compensations:
     def has_unreached(self) -> bool:
         """Whether there are any. The sizes answer this at once while a re-run is on its way to them."""
         return len(self.registered) > len(self.found) or bool(self.unreached)
+
+    def begin_without_rerun(self) -> None:
+        """Admit only the calls of compensations from now on, because the handler has returned."""
+        self.replay, self.undoing = Member("rollback", 0), CancelScope()
+        self.replay.stop()
+
+    def keep_on_end(self) -> None:
+        """Forget the compensations that do not run after success."""
+        self.found = {key: one for key, one in self.found.items() if key in self.on_end}
+        self.unstored = {key: one for key, one in self.unstored.items() if key in self.on_end}
+        self.registered &= self.on_end
+        self.inherited &= self.on_end
+        self.before_new_call = None
 
     def note_cancelled_call(self, branch: Branch) -> None:
         """Take note of a call that a stop has cancelled, for the compensations that follow it."""

@@ -87,7 +87,7 @@ class GateLog:
         self._is_same_code = not (path or self.is_frozen) and all(
             splice.writer == writer for splice in splices
         )
-        while self.is_frozen and splices and not splices[-1].writer:
+        while self.is_frozen and splices and not (splices[-1].writer or entries.claim.has_fixed_result):
             # Ignore the edits that prepared the event order for a retry, since a rollback must follow the
             # same code path as the failed attempt.
             splices.pop()

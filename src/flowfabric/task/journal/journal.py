@@ -204,8 +204,8 @@ class Journal(Entries):
                 "must not stay open during a wait. Make the call before or after that step.",
                 field="once",
             )
-        if self.returned_failures is not None:
-            self.returned_failures.note_call(sys.exception() or branch.exception)
+        if self.returned_failures is not None or self.leased.lease.phase is Phase.SUSPENDED:
+            self._note_handled_error(name, sys.exception() or branch.exception)
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"
@@ -233,6 +233,14 @@ class Journal(Entries):
             if isinstance(scope, Try):
                 scope.names |= {stored, journal_key[0]}
         return journal_key
+
+    def _note_handled_error(self, name: str, handled: BaseException | None) -> None:
+        """Take note of the exception that the caller of a call is handling, which may be a suspension."""
+        if self.returned_failures is not None:
+            self.returned_failures.note_call(handled)
+        lease, is_unwinding = self.leased.lease, handled is not None and not isinstance(handled, Exception)
+        if is_unwinding and lease.phase is Phase.SUSPENDED and not lease.is_rehearsal:
+            lease.call_in_cleanup = lease.call_in_cleanup or name
 
     def peek_key(self, name: str) -> JournalKey:
         """Return the key for the next use of a name in the calling branch, without allocating it."""

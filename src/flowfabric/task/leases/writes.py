@@ -14,7 +14,7 @@ from flowfabric.contracts.ids import FenceWrites
 from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.questions import RequestApprovalArgs
-from flowfabric.contracts.rollback import ClaimCompensationArgs
+from flowfabric.contracts.rollback import ClaimCompensationArgs, FixResultArgs
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs, SuspendExecutionArgs
 from flowfabric.contracts.tags import WriteTagsArgs
@@ -32,6 +32,7 @@ NUMBERED: Final = frozenset(
         ClaimCompensationArgs,
         CreatePendingWaitpointArgs,
         FixParentResultsArgs,
+        FixResultArgs,
         RecordCostArgs,
         RecordSleepArgs,
         RecordStepArgs,

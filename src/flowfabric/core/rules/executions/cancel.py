@@ -23,7 +23,7 @@ from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.complete import retry_policy_of, schedule_retry
 from flowfabric.core.rules.executions.read import find_execution
-from flowfabric.core.rules.rollback.compensations import roll_back_first
+from flowfabric.core.rules.rollback.compensations import finish_rollback, roll_back_first
 from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
@@ -82,12 +82,15 @@ def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollba
     """Cancel an unfinished execution, ending its suspension, attempt and lease.
 
     With ``rollback``, an execution that has compensations ends only after they have run, and an execution
-    that is already rolling back is left unchanged.
+    that is already rolling back is left unchanged. Without it, an execution whose result is fixed completes.
     """
     if rollback and execution.rollback is not None:
         return
     if execution.phase is LifecyclePhase.SUSPENDED:
         abandon_suspension(work, execution, "cancelled")
+    if execution.has_fixed_result:
+        finish_rollback(work, execution)
+        return
     execution.cancellation_reason = reason
     execution.cancelled_by = source
     if rollback and roll_back_first(work, execution, TerminalOutcome.CANCELLED):

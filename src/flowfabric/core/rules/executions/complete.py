@@ -23,12 +23,18 @@ from flowfabric.contracts.policy import RetryPolicy, parse_policy, parse_retry_p
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
 from flowfabric.core.events import Family
 from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
-from flowfabric.core.records import Execution, ExecutionResult, FailedSpan, Traceback
+from flowfabric.core.records import Execution, FailedSpan, Traceback
 from flowfabric.core.registry import rule
-from flowfabric.core.rules.rollback.compensations import fail_without_retry, finish_rollback
+from flowfabric.core.rules.rollback.compensations import (
+    COMPLETED,
+    fail_without_retry,
+    finish_rollback,
+    make_claimable,
+)
+from flowfabric.core.rules.rollback.results import defer_success
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
-from flowfabric.core.rules.shared.locks import write_state
 from flowfabric.core.rules.shared.mailbox import find_mailbox, unread_names
+from flowfabric.core.rules.shared.results import store_result
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
     end_attempt,
@@ -44,15 +50,16 @@ from flowfabric.core.vocabulary import Continuation
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
-COMPLETED: Final = "completed"
-"""The reason that is recorded when a lease is released because the execution has completed."""
 RETRIED: Final = "failed_retry_scheduled"
 """The reason that is recorded when a lease is released because the attempt failed and will be retried."""
 
 
 @rule(CompleteExecutionArgs)
 def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecutionResult:
-    """Complete the execution and store its result, or finish its rollback if one is in progress."""
+    """Complete the execution and store its result, or finish its rollback if one is in progress.
+
+    If the caller has not run the execution's ``on_end`` functions, the next claim does so first.
+    """
     execution = work.execution(args.execution_id)
     stored_result = stored_release_result(execution, args.fence, args)
     if stored_result is not None:
@@ -61,25 +68,17 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
     execution = work.edit(execution)
     if args.unreached_steps:
         publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
-    if execution.rollback is None:
+    if execution.rollback is not None:
+        finish_rollback(work, execution)
+    elif execution.on_end_count:
+        defer_success(work, execution, args)
+        make_claimable(work, execution, is_lost=False)
+    else:
         execution.has_unchecked_input = False
         end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
-        if args.writes_state:
-            write_state(work, execution, args.state_payload, args.state_encoding, args.state_set_after)
-    else:
-        finish_rollback(work, execution)
-    if args.result_payload is not None and execution.rollback is None:
-        execution.has_result = True
-        work.add(
-            ExecutionResult(
-                execution_id=execution.execution_id,
-                generation=execution.replay_count,
-                data=args.result_payload,
-                encoding=args.result_encoding,
-            )
-        )
+        store_result(work, execution, args)
     outcome = ExecutionCompleted(execution_id=args.execution_id, public_state=public_state(execution))
-    if execution.signal_count and execution.rollback is None:
+    if execution.signal_count and execution.outcome is TerminalOutcome.SUCCESS:
         outcome = replace(outcome, unread_signals=unread_names(find_mailbox(work, execution)) or None)
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome

@@ -53,6 +53,7 @@ from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.rollback.compensations import (
     block_for_child_rollbacks,
     fail_without_retry,
+    rollback_cause,
     rollback_info,
 )
 from flowfabric.core.rules.shared.fencing import is_stopping
@@ -506,6 +507,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         generation=execution.journal_generation,
         has_compensations=execution.compensations > 0,
         rollback=None if is_stopping(execution) else rollback_info(execution),
+        rollback_cause=execution.rollback and rollback_cause(execution, execution.rollback),
         replay_count=execution.replay_count,
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,

@@ -110,7 +110,7 @@ def _obstacle(work: Work, execution: Execution, args: IssueReclaimGrantArgs) -> 
     if args.lane_id != execution.lane_id:
         return f"lane_mismatch: {execution.lane_id}"
     if not can_read(claimed_formats(args.journal_formats), execution):
-        return f"capability_mismatch: journal format {execution.journal_format}"
+        return f"capability_mismatch: journal format {execution.worker_format}"
     missing = missing_capabilities(execution.capabilities, args.worker_capabilities)
     return f"capability_mismatch: {','.join(missing)}" if missing else ""
 

@@ -21,10 +21,12 @@ from flowfabric.contracts.rollback import (
     BeginRollbackArgs,
     BeginRollbackResult,
     RollbackBegun,
+    RollbackCause,
     RollbackInfo,
     RollbackNotPending,
 )
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, LifecyclePhase, TerminalOutcome
+from flowfabric.core.filters import failure_step_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
 from flowfabric.core.registry import rule
@@ -48,6 +50,8 @@ from flowfabric.core.vocabulary import BlockerKind, Continuation
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
+COMPLETED: Final = "completed"
+"""The reason that is recorded when a lease is released because the execution has completed."""
 FAILED: Final = "failed_terminal"
 """The reason that is recorded when a lease is released because the execution has failed permanently."""
 ROLLBACK: Final = "rollback"
@@ -87,10 +91,23 @@ def roll_back_first(
         return True
     if not (execution.compensations or has_compensating_children(work, execution)):
         return False
+    defer_end(work, execution, outcome, reason, category)
+    cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
+    is_lost = not by_holder and has_lost_lease(work, execution)
+    if by_holder or is_lost or execution.lease is None or not execution.compensations:
+        make_claimable(work, execution, is_lost=is_lost)
+    return True
+
+
+def defer_end(
+    work: Work, execution: Execution, outcome: TerminalOutcome, reason: str = "", category: str = ""
+) -> Rollback:
+    """Store the pending outcome, and lift the time limits. ``execution`` must be an editable copy."""
     execution.rollback = Rollback(
         outcome=outcome,
         failure_reason=reason,
         failure_category=category,
+        failure_step=failure_step_of(execution),
         requested_at=work.now,
         lease_epoch=execution.lease_epoch,
     )
@@ -101,11 +118,7 @@ def roll_back_first(
     execution.last_mutation_at = work.now
     reset_lost_leases(execution)
     close_waitpoints(work, execution, execution.open_waitpoint_ids, ROLLBACK)
-    cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
-    is_lost = not by_holder and has_lost_lease(work, execution)
-    if by_holder or is_lost or execution.lease is None or not execution.compensations:
-        _make_claimable(work, execution, is_lost=is_lost)
-    return True
+    return execution.rollback
 
 
 @rule(BeginRollbackArgs)
@@ -120,11 +133,11 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
     check_lease(work, execution, args.fence)
     if not is_stopping(execution):
         return RollbackNotPending()
-    _make_claimable(work, work.edit(execution), is_lost=has_lost_lease(work, execution))
+    make_claimable(work, work.edit(execution), is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 
 
-def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
+def make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
     """Make the execution runnable, so that a worker can claim it and run its rollback.
 
     The rollback continues the current attempt. If ``is_lost`` is set because the attempt's worker was lost,
@@ -141,7 +154,8 @@ def _make_claimable(work: Work, execution: Execution, *, is_lost: bool) -> None:
     execution.hold_back = None
     execution.grant = execution.suspension_id = execution.waitpoint_id = None
     clear_wake_conditions(execution)
-    make_runnable(work, execution, CHILDREN_FIRST if has_compensating_children(work, execution) else None)
+    must_wait = execution.has_full_rollback and has_compensating_children(work, execution)
+    make_runnable(work, execution, CHILDREN_FIRST if must_wait else None)
 
 
 def has_compensating_children(work: Work, execution: Execution) -> bool:
@@ -158,7 +172,7 @@ def block_for_child_rollbacks(work: Work, execution: Execution) -> bool:
     is_claimable = is_eligible(execution) or has_lost_lease(work, execution)
     if not (is_stopping(execution) and is_claimable and has_compensating_children(work, execution)):
         return False
-    _make_claimable(work, execution, is_lost=True)
+    make_claimable(work, execution, is_lost=True)
     return True
 
 
@@ -188,7 +202,7 @@ def finish_rollback(work: Work, execution: Execution) -> None:
         work,
         execution,
         rollback.outcome,
-        release_reason=ROLLBACK,
+        release_reason=COMPLETED if execution.has_fixed_result else ROLLBACK,
         failure_reason=rollback.failure_reason,
         failure_category=rollback.failure_category,
     )
@@ -202,11 +216,12 @@ def fail_without_retry(
     # If a rollback is pending but has not been claimed, it was requested before the worker died. Let the
     # rollback run.
     if is_stopping(execution):
-        _make_claimable(work, execution, is_lost=True)
+        make_claimable(work, execution, is_lost=True)
         return
     if rollback is not None:
         cause = rollback.failure_reason or execution.cancellation_reason
-        reason = f"{reason} (it was to end as {rollback.outcome}: {cause})"[:TEXT_CHARS_MAX]
+        intended = "completed" if execution.has_fixed_result else f"{rollback.outcome}: {cause}"
+        reason = f"{reason} (it was to end as {intended})"[:TEXT_CHARS_MAX]
         category = ROLLBACK_FAILED
     elif roll_back_first(work, execution, TerminalOutcome.FAILED, reason, category, by_holder=by_holder):
         return
@@ -221,9 +236,17 @@ def fail_without_retry(
 
 
 def rollback_info(execution: Execution) -> RollbackInfo | None:
-    """Return the public view of the execution's rollback, or None if there is no rollback."""
+    """Return the public view of the execution's rollback, or None if it has none or has completed."""
     rollback = execution.rollback
-    if rollback is None:
+    if rollback is None or execution.outcome is TerminalOutcome.SUCCESS:
         return None
-    is_shared = execution.first_original_id is not None
-    return project(RollbackInfo, rollback, total=execution.compensations, is_shared=is_shared)
+    total = execution.on_end_count if execution.has_fixed_result else execution.compensations
+    return project(RollbackInfo, rollback, total=total, is_shared=execution.first_original_id is not None)
+
+
+def rollback_cause(execution: Execution, rollback: Rollback) -> RollbackCause:
+    """Return the details of the pending outcome, as a failure hook would get them."""
+    if execution.has_fixed_result:
+        return RollbackCause()
+    reason = rollback.failure_reason or execution.cancellation_reason
+    return RollbackCause(reason=reason, category=rollback.failure_category, step=rollback.failure_step)

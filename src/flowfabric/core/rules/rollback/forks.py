@@ -6,7 +6,8 @@ Invariants:
 
 - A shared compensation is run by the last rollback that reaches it. An effect is therefore never undone while
   another execution relies on it, and every sharer's later compensations have already run.
-- A shared compensation never runs once any of its sharers has completed.
+- A shared compensation never runs once any of its sharers has completed. One from ``on_end`` is
+  reached by a completion too, so the last sharer to end runs it.
 - A sharer that ended unsuccessfully without a rollback does not prevent the compensation from running.
   Afterwards, that sharer cannot be replayed with its journal.
 """
@@ -45,7 +46,7 @@ def share_compensations(
     root_id = original.first_original_id or original.execution_id
     original = work.edit(original)
     original.first_original_id = fork.first_original_id = root_id
-    if original.outcome is TerminalOutcome.SUCCESS:
+    if original.outcome is TerminalOutcome.SUCCESS or original.has_fixed_result:
         keep_shared_effects(work, original)
     identities = [shared_compensation_identity(root_id, entry.name, entry.ordinal) for entry in entries]
     for entry, existing in zip(entries, work.read_all(SharedCompensation, identities), strict=True):
@@ -58,6 +59,7 @@ def share_compensations(
             shared.shares += (copied,)
         shared.shares += (Share(journal=fork.journal_id, origin=copied.origin),)
     fork.compensations += len(entries)
+    fork.on_end_count += sum(entry.is_on_end for entry in entries)
 
 
 @rule(ClaimCompensationArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))

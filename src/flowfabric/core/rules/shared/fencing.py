@@ -140,8 +140,11 @@ def is_leased(execution: Execution, fence: LeaseFence) -> bool:
 
 
 def is_stopping(execution: Execution) -> bool:
-    """Return whether a rollback was requested and the execution has not been claimed since."""
-    return execution.rollback is not None and execution.rollback.lease_epoch == execution.lease_epoch
+    """Return whether a rollback waits for the handler to stop, or for the next claim."""
+    rollback = execution.rollback
+    return (
+        rollback is not None and rollback.lease_epoch == execution.lease_epoch and execution.has_full_rollback
+    )
 
 
 def spends_for_rollback(execution: Execution) -> bool:

@@ -221,13 +221,10 @@ def write_state(
     Raises:
         InvalidInput: the execution has no lock.
     """
-    if execution.lock is None:
-        raise errors.InvalidInput(
-            field="writes_state", rule="only for an execution that has a lock", rule_is="condition"
-        )
+    use = require_lock_for_state(execution)
     release = work.read(LockRelease, execution.ticket)
     assert release is not None
-    execution.lock = replace(execution.lock, has_set_state=True, state_set_after=set_after)
+    execution.lock = replace(use, has_set_state=True, state_set_after=set_after)
     revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]
     if revision != execution.lock.revision:
         work.edit(release).revision = revision
@@ -235,6 +232,15 @@ def write_state(
             work.add(
                 LockState(namespace=execution.namespace, owner=release.ticket, data=data, encoding=encoding)
             )
+
+
+def require_lock_for_state(execution: Execution) -> LockUse:
+    """Return the lock whose state a command replaces, or raise ``InvalidInput`` if there is none."""
+    if execution.lock is None:
+        raise errors.InvalidInput(
+            field="writes_state", rule="only for an execution that has a lock", rule_is="condition"
+        )
+    return execution.lock
 
 
 def report_lock_stop(work: Work, execution: Execution, lease_id: str, *, has_stopped: bool) -> None:

@@ -49,6 +49,7 @@ from flowfabric.core.rules.shared.locks import (
 )
 from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
+from flowfabric.core.rules.shared.results import apply_pending_result
 from flowfabric.core.rules.shared.scheduled_runs import (
     discard_deleted,
     running_runs,
@@ -219,6 +220,8 @@ def cancel_children(
     if not parent.next_child:
         return
     first, end = (0, parent.next_child) if group is None else (group.first, group.first + group.size)
+    if group is None and rollback and parent.rollback is not None and parent.has_fixed_result:
+        end = parent.rollback.first_child  # The later ones are compensations.
     message = Message(
         execution_id=parent.execution_id,
         about="children",
@@ -619,10 +622,8 @@ def end_execution(
         execution.keyed_until = min(work.now + longest_key_window_ms(execution), SAFE_INTEGER_MAX)
     execution.retention_hold = first_hold(execution, work.now)
     mark_transition(work, execution)
-    mailbox = find_mailbox(work, execution) if execution.signal_count else None
-    if mailbox is not None and (unread := count_by_name(mailbox).total()):
-        names = ", ".join(unread_names(mailbox))
-        publish(work, execution, Family.EXECUTION, "signals_unread", count=unread, names=names)
+    if execution.signal_count:
+        _report_unread_signals(work, execution)
     publish(
         work,
         execution,
@@ -635,6 +636,8 @@ def end_execution(
     queue_status_message(work, execution, MEMBER_ENDED)
     if execution.lock is not None:
         release_lock(work, execution)
+    if execution.rollback is not None and execution.has_fixed_result:
+        apply_pending_result(work, execution)
     if execution.overlap is not None and execution.overlap.newest_id:
         close_to_submissions(work, execution)
     clear_wake_conditions(execution)
@@ -642,15 +645,27 @@ def end_execution(
     if execution.is_awaited:
         execution.waiters_due_at = work.now
     if outcome is not TerminalOutcome.SUCCESS:
-        execution.reason_id = reason_id_of(execution)
-        queue_failure_hook(work, execution)
-        # A rollback cancels the children when it begins. Children submitted after that are compensations.
-        if execution.rollback is None or not execution.rollback.is_finished:
-            cancel_children(work, execution, f"its parent has ended as {outcome}")
+        _follow_up_failure(work, execution)
     elif execution.first_original_id is not None:
         keep_shared_effects(work, execution)
     if execution.tags:
         wake_schedule(work, execution)
+
+
+def _report_unread_signals(work: Work, execution: Execution) -> None:
+    mailbox = find_mailbox(work, execution)
+    if mailbox is not None and (unread := count_by_name(mailbox).total()):
+        names = ", ".join(unread_names(mailbox))
+        publish(work, execution, Family.EXECUTION, "signals_unread", count=unread, names=names)
+
+
+def _follow_up_failure(work: Work, execution: Execution) -> None:
+    """Queue the hook and cancel the children of an execution that has ended without success."""
+    execution.reason_id = reason_id_of(execution)
+    queue_failure_hook(work, execution)
+    # A rollback cancels the children when it begins. Children submitted after that are compensations.
+    if execution.rollback is None or not (execution.rollback.is_finished or execution.has_fixed_result):
+        cancel_children(work, execution, f"its parent has ended as {execution.outcome}")
 
 
 def _awaited_start(execution: Execution) -> int | None:
@@ -691,6 +706,7 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
         # The journal is also discarded after a finished rollback, because its steps have been undone.
         keep_journal = False
         execution.compensations, execution.rollback, execution.is_undone_elsewhere = 0, None, False
+        execution.on_end_count, execution.needs_format_5 = 0, False
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
         execution.deadline_at = renewed_deadline(execution, work.now)

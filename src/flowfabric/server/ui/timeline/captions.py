@@ -60,6 +60,10 @@ def _plain_caption(story: Story, node: Node) -> Caption:
     segment = node.path[-1]
     if segment == ROLLBACK:
         rollback = story.execution.rollback
+        if rollback and story.execution.has_fixed_result:
+            return Caption(
+                prefix="Clean-up", detail=f"{rollback.done} of {story.execution.on_end_count} done"
+            )
         done = f"{rollback.done} of {story.execution.compensations} undone" if rollback else ""
         return Caption(prefix="Rollback", detail=done)
     if segment.is_branch:

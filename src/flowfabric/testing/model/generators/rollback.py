@@ -14,7 +14,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import CompensationState, RecordStepArgs
-from flowfabric.contracts.rollback import BeginRollbackArgs, ClaimCompensationArgs
+from flowfabric.contracts.rollback import BeginRollbackArgs, ClaimCompensationArgs, FixResultArgs
 from flowfabric.core.commands import ClaimCandidateArgs
 from flowfabric.core.records import CompensatingChildren
 from flowfabric.core.rules.shared.fencing import is_stopping
@@ -33,7 +33,24 @@ def record_compensation(draw: Draw) -> RecordStepArgs:
     is_forward = execution.rollback is None or is_stopping(execution)
     state = CompensationState.REGISTERED if is_forward else CompensationState.DONE
     return RecordStepArgs(
-        **draw.fenced(execution), name=str(state), ordinal=0, value=draw.payload(), compensation=state
+        **draw.fenced(execution),
+        name=str(state),
+        ordinal=0,
+        value=draw.payload(),
+        compensation=state,
+        is_on_end=is_forward and draw.chance(0.3),
+    )
+
+
+@generator(FixResultArgs)
+def fix_result(draw: Draw) -> FixResultArgs:
+    """Store the result of a running execution, and its state if it has a lock."""
+    execution = draw.running()
+    return FixResultArgs(
+        **draw.fenced(execution),
+        result_payload=draw.payload(),
+        writes_state=execution.lock is not None,
+        state_payload=draw.payload(),
     )
 
 
