@@ -30,7 +30,13 @@ from flowfabric.contracts.flows import (
     SetFlowTagArgs,
     StageDependencyEdgeArgs,
 )
-from flowfabric.contracts.journal import CompensationState, ReadJournalArgs, RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.journal import (
+    CompensationState,
+    FailedTry,
+    ReadJournalArgs,
+    RecordSleepArgs,
+    RecordStepArgs,
+)
 from flowfabric.contracts.keyring import RotateWaitpointHmacSecretArgs
 from flowfabric.contracts.leases import (
     ClaimExecutionArgs,
@@ -447,6 +453,13 @@ async def recording_steps(caller):
     await failed(caller, claim)
 
 
+async def replacing_a_failed_try(caller):
+    claim = await started(caller)
+    for omitted in range(3):
+        one = FailedTry(step="call", number=omitted + 1, error="away", omitted=omitted)
+        await caller.ask(RecordSleepArgs(**held(claim), name="try", ordinal=0, wake_at=1, failed_try=one))
+
+
 async def rolling_back(caller):
     claim = await started(caller)
     entry = {"name": "undo", "value": b"1"}
@@ -520,6 +533,7 @@ SCENARIOS = [
     writing_frames,
     writing_frames_side_by_side,
     recording_steps,
+    replacing_a_failed_try,
     rolling_back,
     cleaning_up_after_success,
     labelling_side_by_side,

@@ -45,6 +45,12 @@ LEAVES = {
         acquired.add(at)
         await task.on_end('pause', task.sleep, 1)
         return value, await step(at + 'z.')""",
+    "step with a deadline": """
+        patient = task.with_options(retries=float('inf'), backoff=2400, deadline=hours(at))
+        try:
+            await patient.step('poll', int, at)
+        except (TimeoutError, ValueError) as error:
+            return repr(error.__cause__), await step(at)""",
 }
 NODES = {
     "sequence": "first = await A(at + 'a.')\nbuild_on(at + 'a.')\nreturn first, await B(at + 'b.')",
@@ -297,6 +303,7 @@ TIMED = {
     *("except, typed", "task.now", "thread pool", "task.race", "task.quorum", "task.gather that fails"),
     *("TaskGroup that fails", "wait for the first", "wait with a timeout", "wait over futures"),
     *("as_completed", "timeout", "wait_for", "timeout of hours", "AnyIO timeout", "create_task, cancel"),
+    "step with a deadline",
 }
 """The constructs whose values depend on timing, so that plain asyncio may give others."""
 PLAIN_TIMED = TIMED | {"shared list", "Semaphore"}

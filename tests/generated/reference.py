@@ -33,6 +33,9 @@ ASYNCIO = SimpleNamespace(**vars(asyncio) | {"TaskGroup": TaskGroup})
 
 
 class TrivialTask:
+    def with_options(self, **_):
+        return self
+
     async def step(self, _name, function, *arguments, **options):
         value = function(*arguments, **options)
         return await value if inspect.isawaitable(value) else value

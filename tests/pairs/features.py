@@ -7,6 +7,7 @@ every open signal and approval is answered unless it is named ``NEVER``.
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -84,6 +85,19 @@ async def step_with_timeout(task, world):
         return await task.with_options(timeout=0.001).step("hang", asyncio.sleep, HOUR)
     except TimeoutError:
         return await task.with_options(timeout=HOUR).step("fallback", world.effect, "fallback")
+
+
+@feature
+async def step_with_limits(task, world):
+    def unreachable():
+        raise ConnectionError
+
+    patient = task.with_options(retries=math.inf, backoff=HOUR, deadline=1.5 * HOUR, retry_on=[OSError])
+    try:
+        return await patient.step("poll", unreachable)
+    except TimeoutError:
+        picky = task.with_options(retries=math.inf, give_up_on=[Declined])
+        return await picky.step("mirror", world.flaky, "mirror", failures=1)
 
 
 @feature

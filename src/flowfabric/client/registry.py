@@ -13,8 +13,9 @@ from flowfabric.client.flows import Flow
 from flowfabric.contracts.ids import LaneId, Name, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
 from flowfabric.contracts.policy import Backoff
-from flowfabric.handlers import Handler, handler_policy, retry_conditions
+from flowfabric.handlers import Handler, handler_policy
 from flowfabric.handlers.carried import Carrier
+from flowfabric.handlers.error_conditions import TIMEOUT, error_conditions, retry_conditions
 from flowfabric.handlers.key_functions import lock_name
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.util.arguments import refusal, require, require_known
@@ -46,6 +47,8 @@ class HandlerOptions(TypedDict, total=False):
 
     If empty, every retryable failure is retried.
     """
+    give_up_on: Iterable[str | type[Exception]]
+    """The exception classes and failure categories that are not retried, even if ``retry_on`` names them."""
     timeout: timedelta | float | None
     """The maximum total time, in seconds or as a timedelta, for which one attempt may hold its lease."""
     deadline: timedelta | float | None
@@ -117,7 +120,7 @@ _DEFAULTS: Final[Mapping[str, Any]] = {
     "lane": DEFAULT_LANE,
     "priority": 0,
     "process": False,
-    **dict.fromkeys(("retry_on", "capabilities", "budgets"), ()),
+    **dict.fromkeys(("retry_on", "give_up_on", "capabilities", "budgets"), ()),
 }
 """The default of every handler option."""
 
@@ -209,6 +212,10 @@ class HandlerRegistry(Registering, Carrier):
         overlap = overlap_policy(values.pop("overlap"))
         timing = None if schedule is None else timing_of(schedule, "schedule")
         retry_on = retry_conditions(values.pop("retry_on"))
+        give_up_on = error_conditions(values.pop("give_up_on"), "give_up_on")
+        if TIMEOUT in give_up_on:
+            rule = "an error that the handler raises; retry_on=[Exception] retries all but its timeout"
+            raise refusal("give_up_on", TIMEOUT, rule)
         policy = handler_policy(retry_on=retry_on, **values)
 
         def register(target: Callable[..., Any]) -> Handler[..., Any]:
@@ -237,6 +244,7 @@ class HandlerRegistry(Registering, Carrier):
                 store_logs=store_logs,
                 strict=strict,
                 retry_on=retry_on,
+                give_up_on=give_up_on,
                 lock=lock,
                 overlap=overlap,
             )

@@ -73,6 +73,8 @@ class FailedTry(Value):
     """Whether this was the final try, whose error was raised to the handler."""
     is_hinted: bool = False
     """Whether the error itself specified when to retry, as ``Retry(after=...)`` does."""
+    omitted: Amount = 0
+    """The number of earlier tries that this entry stands for too. It replaces an entry with fewer."""
 
 
 class FailedStep(Value):
@@ -269,6 +271,10 @@ class RecordSleepArgs(Command[RecordStepResult]):
     """The entry's meaning; see ``JournalEntry.role``."""
     full_name: Text = ""
     """The name with its whole path, if ``name`` is its digest."""
+    value: StepValue | None = None
+    """The exception of the failed try, if its step has a deadline."""
+    needs_format_5: bool = False
+    """Whether the entry belongs to a step with options that workers of earlier formats do not know."""
 
 
 class ReadJournalArgs(Command[JournalPage]):

@@ -67,7 +67,12 @@ def _masked(value: Any, names: frozenset[str]) -> Any:
         if after != before:
             # The mask may be longer than a secret, and a stored field has a limit.
             changes[field] = after[: _limit(type(value), field)] if type(after) is str else after
-    if isinstance(value, JournalEntry) and (role := role_of(value)) in (Role.FAILURE, Role.ORDER, Role.DRIFT):
+    if isinstance(value, JournalEntry) and (role := role_of(value)) in (
+        Role.FAILURE,
+        Role.TRY,
+        Role.ORDER,
+        Role.DRIFT,
+    ):
         changes["value"] = _masked_entry(value.value, role)
     return replace(value, **changes) if changes else value
 

@@ -37,7 +37,7 @@ from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.handlers.dependencies import dependencies_of
-from flowfabric.handlers.exceptions import Fatal
+from flowfabric.handlers.error_conditions import retry_conditions
 from flowfabric.handlers.failures import Failure
 from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
 from flowfabric.handlers.origins import origin_of
@@ -127,6 +127,7 @@ class Handler(Generic[P, R]):
         overlap: OverlapPolicy | None = None,
         store_logs: bool | None = None,
         strict: bool | None = None,
+        give_up_on: tuple[str | type[Exception], ...] = (),
     ) -> None:
         self.function = function
         self.origin = origin_of(function)
@@ -141,6 +142,7 @@ class Handler(Generic[P, R]):
         self.resident = resident
         self.store_logs = store_logs
         self.strict = strict
+        self.give_up_on = give_up_on
         self.retried_classes = tuple(condition for condition in retry_on if not isinstance(condition, str))
         self.dependencies = dependencies_of(function)
         self.is_async = _is_async(function)
@@ -402,31 +404,6 @@ def _is_async(function: Callable[..., Any]) -> bool:
             "a handler cannot yield. Return the result instead, and use task.emit to stream output"
         )
     return any(map(inspect.iscoroutinefunction, candidates))
-
-
-def retry_conditions(retry_on: Iterable[str | type[Exception]] | None) -> tuple[str | type[Exception], ...]:
-    """Validate the ``retry_on`` option and return it as a tuple.
-
-    Raises:
-        InvalidInput: the option is not a list of categories and exception classes, or includes ``Fatal``.
-    """
-    rule = "a list of categories and exception classes, such as ['busy', ConnectionError]"
-    if isinstance(retry_on, (str, bytes)) or not isinstance(retry_on, Iterable | None):
-        raise refusal("retry_on", retry_on, rule)
-    conditions = tuple(retry_on or ())
-    for condition in conditions:
-        if not (
-            isinstance(condition, str) or (inspect.isclass(condition) and issubclass(condition, Exception))
-        ):
-            raise refusal("retry_on", condition, rule)
-        if inspect.isclass(condition) and issubclass(condition, Fatal):
-            raise refusal(
-                "retry_on",
-                condition,
-                "not Fatal or a subclass of it, which are never retried",
-                rule_is="condition",
-            )
-    return conditions
 
 
 def failure_hook(hook: object) -> FailureHook | None:

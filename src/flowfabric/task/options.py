@@ -13,10 +13,13 @@ from flowfabric.task.journal.signals import PublishedWaitpoint
 class StepKwargs(TypedDict, total=False):
     """The keyword arguments of ``Task.with_options``."""
 
-    retries: int | None
+    retries: float | None
     backoff: Backoff | timedelta | float | None
     timeout: timedelta | float | None
     process: bool
+    deadline: timedelta | float | None
+    retry_on: Iterable[str | type[Exception]]
+    give_up_on: Iterable[str | type[Exception]]
 
 
 class WaitKwargs(TypedDict, total=False):

@@ -145,17 +145,20 @@ class Task(Claimed):
     def with_options(
         self,
         *,
-        retries: int | None = None,
+        retries: float | None = None,
         backoff: Backoff | timedelta | float | None = None,
         timeout: timedelta | float | None = None,
         process: bool = False,
+        deadline: timedelta | float | None = None,
+        retry_on: Iterable[str | type[Exception]] = (),
+        give_up_on: Iterable[str | type[Exception]] = (),
     ) -> Task:
         """Return a copy of this task that runs steps with the given options.
 
         Args:
             retries: how many times a failed step is retried before its error reaches the handler. ``Fatal``
                 and ``BudgetExceeded`` are never retried. The worker is released between tries. The default
-                is no retry for a step, and ten for a compensation.
+                is no retry for a step, and ten for a compensation. ``math.inf`` sets no limit.
             backoff: the delay between tries, as a backoff policy or a fixed duration. The default is 1, 2, 4
                 … 60 seconds. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` take
                 precedence.
@@ -164,9 +167,22 @@ class Task(Claimed):
                 its late result is discarded.
             process: whether to run the function in the worker's process pool. The process is killed at the
                 timeout. The function must be importable, and its arguments and result must be picklable.
+            deadline: the time limit of all tries and the waits between them, counted from the first try. It
+                stops a try as ``timeout`` does, and raises ``TimeoutError`` from the last error.
+            retry_on: the only exception classes and categories to retry, three times unless ``retries`` is
+                given. The category of the step's own ``timeout`` is ``"timeout"``.
+            give_up_on: those not to retry, even if ``retry_on`` names them.
         """
         task = copy.copy(self)
-        task._options = step_options(retries, backoff, timeout, process=process)  # noqa: SLF001 - our own copy
+        task._options = step_options(  # noqa: SLF001 - our own copy
+            retries,
+            backoff,
+            timeout,
+            process=process,
+            deadline=deadline,
+            retry_on=retry_on,
+            give_up_on=give_up_on,
+        )
         return task
 
     async def on_rollback(

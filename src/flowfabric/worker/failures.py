@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import traceback
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from flowfabric import errors
-from flowfabric._moved import MOVED
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.core.contract import Rule
+from flowfabric.handlers.error_conditions import UNSTATED, is_named
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.stored_errors.exceptions import RemoteTraceback
@@ -66,24 +65,15 @@ def category_of(
     stated = [printable_name(str(leaf.category)) for leaf in leaves if isinstance(leaf, Retry)]
     classes = handler.retried_classes if handler else ()
     named = [
-        name for name in listed if any(_is_named(candidate, name, classes) for candidate in (*leaves, error))
+        name for name in listed if any(is_named(candidate, name, classes) for candidate in (*leaves, error))
     ]
     if matches := [name for name in stated if name in listed] or named or stated:
         return matches[0]
     if is_marked_final(error):
         return FINAL[Fatal]
     if isinstance(error, (Exception, asyncio.CancelledError)):
-        return "handler_error"
+        return UNSTATED
     return "handler_panic"
-
-
-def _is_named(error: BaseException, name: str, classes: tuple[type[Exception], ...]) -> bool:
-    """Return whether a retry policy entry names the exception's class or one of its bases."""
-    if declared := tuple(kind for kind in classes if kind.__name__ == name):
-        return isinstance(error, declared)
-    module, _, class_name = name.rpartition(".")
-    exported = getattr(sys.modules.get(MOVED.get(module, module)), "__dict__", {}).get(class_name)
-    return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)
 
 
 def held_back_reason(error: BaseException) -> str | None:

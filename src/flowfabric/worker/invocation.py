@@ -30,7 +30,7 @@ from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
-from flowfabric.task.calls.steps import call_in_process
+from flowfabric.task.calls.tries import call_in_process
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase

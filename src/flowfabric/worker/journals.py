@@ -3,7 +3,8 @@
 Entries are never changed or removed, except when a failover loses commits or the execution is deleted and its
 id is used again. Both remove the copy's latest entries, so each read starts with those and compares them.
 The index is ordered by time, and an entry can be committed after one with a later time, so the number of
-entries is compared too. If either differs, the whole journal is read again.
+entries is compared too. If either differs, the whole journal is read again. That also covers a failed try
+that has replaced the one before it.
 """
 
 from __future__ import annotations
@@ -45,6 +46,11 @@ class JournalCopy:
         """Add entries that are known to be stored. They may be in any order, and in the copy already."""
         if not entries:
             return
+        if replaced := {
+            (one.name, one.ordinal) for one in entries if one.failed_try and one.failed_try.omitted
+        }:
+            self.entries = [one for one in self.entries if (one.name, one.ordinal) not in replaced]
+            self.size = sum(map(size_of, self.entries))
         since = min(entry.recorded_at for entry in entries)
         start = bisect_left(self.entries, since, key=attrgetter("recorded_at"))
         latest = self.entries[start:]

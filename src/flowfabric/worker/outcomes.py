@@ -25,6 +25,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.core.policies import retry_delay_ms
+from flowfabric.handlers.error_conditions import is_listed
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.task.calls.backoff import hint_ms, timed_retry, wait_ms_of
 from flowfabric.task.journal.failures import Failure, is_out_of_budget
@@ -57,6 +58,7 @@ class Failed(NamedTuple):
     category: str
     step: str
     failure: Failure | None = None
+    is_given_up: bool = False
 
 
 class HeldBack(NamedTuple):
@@ -130,7 +132,8 @@ def outcome_of(
         return ending
     if lease.stop_reason is Stop.HAND_OVER:
         return HandedOver()
-    return Failed(ending, category_of(ending, lease.claim.policy, handler), *origin)
+    is_given_up = handler is not None and is_listed(ending, handler.give_up_on)
+    return Failed(ending, category_of(ending, lease.claim.policy, handler), *origin, is_given_up)
 
 
 async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
@@ -241,7 +244,7 @@ async def _command(
         **fields,
         failure_reason=describe(outcome.error),
         failure_category=outcome.category,
-        is_final=is_out_of_budget(outcome.error),
+        is_final=outcome.is_given_up or is_out_of_budget(outcome.error),
         failure_step=outcome.step,
         failed_step=failed_step,
         failure_traceback=traceback_of(outcome.error),

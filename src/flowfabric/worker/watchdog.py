@@ -21,7 +21,7 @@ import traceback
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from flowfabric.task.calls.steps import step_on_stack
+from flowfabric.task.calls.tries import step_on_stack
 from flowfabric.worker.heartbeat import renew
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.explaining import ExplainExecutionArgs, WaitingReason
 from flowfabric.contracts.forks import ForkExecutionArgs
-from flowfabric.contracts.journal import JOURNAL_FORMAT, CompensationState, RecordStepArgs
+from flowfabric.contracts.journal import JOURNAL_FORMAT, CompensationState, RecordSleepArgs, RecordStepArgs
 from flowfabric.contracts.leases import (
     ClaimBatchArgs,
     ClaimExecutionArgs,
@@ -364,7 +364,12 @@ async def with_on_end(bed, claim):
     await resumed(bed, claim)
 
 
-@pytest.mark.parametrize("use", [with_on_end])
+async def with_step_limits(bed, claim):
+    await bed.execute(RecordSleepArgs(**fenced(claim), name="try", ordinal=0, wake_at=1, needs_format_5=True))
+    await resumed(bed, claim)
+
+
+@pytest.mark.parametrize("use", [with_on_end, with_step_limits])
 async def test_an_older_journal_that_uses_a_newer_feature_needs_a_newer_worker(bed, use):
     await resumed(bed, await begin(bed, FORMAT_4))
     await use(bed, *await claims(bed, CURRENT))

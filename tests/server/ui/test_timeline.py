@@ -390,7 +390,7 @@ async def test_many_children_are_one_row_with_pages(ff, start, visit, sim, monke
 async def long_run(start, tick, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.timeline.story.LOADED_MAX", 30)
     # A step's duration is real time, which on a busy machine would make these steps overlap.
-    monkeypatch.setattr("flowfabric.task.calls.steps.Tries.took_ms", 0)
+    monkeypatch.setattr("flowfabric.task.calls.tries.Tries.took_ms", 0)
 
     async def crawl(task: Task):
         await task.step("log in", tick)

@@ -1,8 +1,10 @@
 """The journal: the stored results of steps, sleeps and waits, which a handler reuses when it re-runs.
 
 An entry's key is (name, ordinal of that name) within the execution's journal generation. An entry is written
-once: recording it again returns the first entry. Recording an ordinary step checks the execution's version
-but does not write the execution, so steps do not conflict with lease renewals.
+once: recording it again returns the first entry. Only a step's latest failed try can be replaced.
+
+Recording an ordinary step checks the execution's version but does not write the execution, so steps do not
+conflict with lease renewals.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.journal import (
+    FORMAT_5,
     CachedEntry,
     CompensationState,
     FailedTry,
@@ -102,7 +105,12 @@ def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
         JournalMismatch: the journal key holds a step, a wait, or an entry with another role.
         InvalidInput: the role is not that of a sleep's entry.
     """
-    return _record(work, args, JournalKind.SLEEP, wake_at=args.wake_at, failed_try=args.failed_try)
+    recorded = _record(
+        work, args, JournalKind.SLEEP, value=args.value, wake_at=args.wake_at, failed_try=args.failed_try
+    )
+    if args.needs_format_5 and (execution := work.execution(args.execution_id)).worker_format < FORMAT_5:
+        work.edit(execution).needs_format_5 = True
+    return recorded
 
 
 def _record(
@@ -121,7 +129,7 @@ def _record(
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)
     role = checked_role(args.role, kind)
     entry = _entry_at(work, execution, args.name, args.ordinal)
-    if entry is None:
+    if entry is None or (failed_try and entry.failed_try and failed_try.omitted > entry.failed_try.omitted):
         step, sleep = (args, None) if isinstance(args, RecordStepArgs) else (None, args)
         ended_at = max(work.now - step.age_ms, lease.acquired_at) if step and step.age_ms else work.now
         entry = JournalRecord(

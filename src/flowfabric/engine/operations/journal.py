@@ -184,7 +184,7 @@ async def _entries(
 ) -> list[JournalEntry]:
     """Load the journal entries that these index rows refer to.
 
-    Entries never change, so a cached entry is used if its timestamp matches the row's.
+    An entry that is replaced gets a new time, so a cached entry is used if its timestamp matches the row's.
     """
     records: dict[str, Record | None] = {}
     for recorded_at, identity in rows:

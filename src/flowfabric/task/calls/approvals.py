@@ -40,7 +40,8 @@ from flowfabric.settings import variable
 from flowfabric.task.calls.call_questions import CallQuestion, question_about, question_text
 from flowfabric.task.calls.questions import Question, current_round
 from flowfabric.task.calls.signal_waits import note_end, waitpoint_id
-from flowfabric.task.calls.steps import Invoke, run_step
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.calls.tries import Invoke
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key

@@ -32,8 +32,9 @@ from flowfabric.core.contract import Rule, type_misfit
 from flowfabric.core.roles import Role, owner_of, role_of, split
 from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
-from flowfabric.reruns.branches import current_lineage, current_members, is_inside_step
+from flowfabric.reruns.branches import current_lineage, current_members, current_tries, is_inside_step
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.journal import waits_label
 from flowfabric.task.journal.reserved_blocks import open_block_ids
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.journal.waits import Wait
@@ -407,6 +408,9 @@ class Group:
         creations = list(map(with_input_digest, creations, self._inputs))
         if runtime.matcher.correction is not None:
             await self._require_unmoved(runtime.matcher.correction, creations)
+        limited_steps = [
+            waits_label(one.journal_key) for one in current_tries() if one.has_deadline and self._is_awaited
+        ]
         while offset is not None:
             piece = creations[offset : offset + CHILDREN_PER_COMMIT]
             sizes = itertools.accumulate(len(creation.input_payload) for creation in piece)
@@ -422,7 +426,7 @@ class Group:
                 waits_for_all=waits_for_all,
                 detach=self.is_detached,
                 result_name=None if self._result_key is None else self._result_key[0],
-                lineage=() if self.is_detached else current_lineage(),
+                lineage=() if self.is_detached else (*current_lineage(), *limited_steps),
                 fingerprint=self._fingerprint,
                 basis=self._basis,
                 role=str(Role.CHILDREN if self._entry_key == self.journal_key else Role.RESUBMISSION),

@@ -30,7 +30,8 @@ from flowfabric.reruns.branches import Member, begin_member, journal_name
 from flowfabric.reruns.calls import LAST
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
-from flowfabric.task.calls.steps import Invoke, run_step
+from flowfabric.task.calls.steps import run_step
+from flowfabric.task.calls.tries import Invoke
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failures import Failure

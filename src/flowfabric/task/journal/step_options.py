@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
 import msgspec
 
+from flowfabric.contracts.limits import RETRIES_DEFAULT
 from flowfabric.contracts.policy import Backoff, ExponentialBackoff, FixedBackoff
 from flowfabric.handlers.backoff import warn_if_cut
+from flowfabric.handlers.error_conditions import Conditions, error_conditions, retry_conditions
 from flowfabric.util import arguments
 
 DEFAULT_BACKOFF: Final = ExponentialBackoff()
@@ -19,32 +23,39 @@ DEFAULT_BACKOFF: Final = ExponentialBackoff()
 class StepOptions:
     """The options with which a task runs its steps; see ``Task.with_options``."""
 
-    retries: int = 0
+    retries: float = 0
     backoff: Backoff = DEFAULT_BACKOFF
     timeout_ms: int | None = None
     process: bool = False
     states_retries: bool = False
     """Whether ``retries`` was given, so that it replaces a compensation's default even if it is 0."""
+    deadline_ms: int | None = None
+    retry_on: Conditions = ()
+    give_up_on: Conditions = ()
 
     @property
-    def in_callers_thread(self) -> bool:
-        """Whether a sync function is called directly, without another thread or a process."""
-        return self.timeout_ms is None and not self.process
+    def omits_tries(self) -> bool:
+        """Whether the journal keeps only the first tries and the latest, because they are many or large."""
+        return self.retries == math.inf or self.deadline_ms is not None
 
 
 NO_OPTIONS: Final = StepOptions()
 
 
 def step_options(
-    retries: int | None,
+    retries: float | None,
     backoff: Backoff | timedelta | float | None,
     timeout: timedelta | float | None,
     *,
     process: bool,
+    deadline: timedelta | float | None,
+    retry_on: Iterable[str | type[Exception]],
+    give_up_on: Iterable[str | type[Exception]],
 ) -> StepOptions:
     """Validate the arguments of ``with_options`` and return them as ``StepOptions``."""
-    if retries is not None and (type(retries) is not int or retries < 0):
-        raise arguments.refusal("retries", retries, "a whole number, 0 or more")
+    if retries not in (None, math.inf) and (type(retries) is not int or retries < 0):
+        raise arguments.refusal("retries", retries, "a whole number, 0 or more, or math.inf")
+    retry_on = retry_conditions(retry_on)
     if backoff is None:
         backoff = DEFAULT_BACKOFF
     elif isinstance(backoff, Backoff):
@@ -57,9 +68,12 @@ def step_options(
     timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
     arguments.require(process, bool, "process", "True or False")
     return StepOptions(
-        retries=retries or 0,
+        retries=RETRIES_DEFAULT if retries is None and retry_on else retries or 0,
         backoff=backoff,
         timeout_ms=timeout_ms,
         process=process,
         states_retries=retries is not None,
+        deadline_ms=arguments.milliseconds(deadline, "deadline", may_be_zero=False),
+        retry_on=retry_on,
+        give_up_on=error_conditions(give_up_on, "give_up_on"),
     )

@@ -67,6 +67,17 @@ class Item(msgspec.Struct, eq=False, gc=False):
     source: Source | None = None
     """None for a journal entry that is not loaded."""
 
+    @property
+    def omitted_tries(self) -> int:
+        """The number of earlier tries that this failed try has replaced in the journal."""
+        failed = self.source.failed_try if isinstance(self.source, JournalRecord) else None
+        return 0 if failed is None else failed.omitted
+
+    @property
+    def failed_tries(self) -> int:
+        """The number of failed tries that the item stands for."""
+        return (self.attachment is Role.TRY) + self.omitted_tries
+
     def place(self, full_name: str, expand: Callable[[str], str] | None = None) -> None:
         """Find the item's call from its name. ``expand`` replaces a digest at the start of a name."""
         name, ordinal = full_name, self.key[1]

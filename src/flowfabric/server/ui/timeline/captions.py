@@ -108,7 +108,7 @@ def _fold(story: Story, node: Node) -> Caption:
         name = step_title(node.fold_name)
         name = name.partition(" ")[2] if prefix.startswith("Child") else name
         caption = Caption(prefix=prefix, step="" if (prefix, name) == ("Sleep", "sleep") else name)
-    tries = sum(item.attachment is Role.TRY for item in node.items)
+    tries = sum(item.failed_tries for item in node.items)
     failures = sum(item.attachment is Role.FAILURE for item in node.items)
     caption.count, caption.tone = len(node.members), "bad" if failures else ""
     caption.detail = _joined(
@@ -120,7 +120,7 @@ def _fold(story: Story, node: Node) -> Caption:
 def _step(story: Story, node: Node, name: str) -> Caption:
     own, spent = node.own, cost_of(story, node)
     spans = [span for item in own if item.source is not None for span in item_spans(story, item)]
-    tries = sum(item.attachment is Role.TRY or isinstance(item.source, FailedSpan) for item in own)
+    tries = sum(item.failed_tries or isinstance(item.source, FailedSpan) for item in own)
     tries += sum(
         item.attachment is Role.FAILURE and getattr(item.source, "started_at", None) is not None
         for item in own

@@ -38,6 +38,7 @@ class Try(msgspec.Struct, kw_only=True):
     error: str = ""
     detail: str = ""
     attempt_index: int | None = None
+    omitted_before: int = 0
 
 
 class Selection(msgspec.Struct, kw_only=True):
@@ -116,11 +117,13 @@ async def _call(request: PageRequest, story: Story, node: Node) -> Selection:
             selection.error = error_of(story, item)
         elif spans and (role in _WITH_RESULT or spans[0].activity in (Activity.FAILED, Activity.RUNNING)):
             tries.append(Try(label="", start=spans[0].start, end=spans[0].end, error=error_of(story, item)))
+            tries[-1].omitted_before = item.omitted_tries
     if not tries or any(item.key in story.groups for item in own):
         return selection
     selection.tries = sorted(tries, key=lambda one: (one.start, one.end))
     earlier = sum(item.attachment is Role.TRY for item in node.own[: -len(own)])
     for index, one in enumerate(selection.tries):
+        earlier += one.omitted_before
         one.label = f"Try {earlier + index + 1}"
         one.detail = usages[index] if len(usages) == len(tries) else ""
     selection.error = "" if selection.tries[-1].error else selection.error
