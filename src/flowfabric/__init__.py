@@ -27,7 +27,15 @@ if TYPE_CHECKING:
     from flowfabric.client.transactions import Transaction
     from flowfabric.client.updates import Update
     from flowfabric.contracts.policy import ExponentialBackoff, FixedBackoff
-    from flowfabric.errors import FlowFabricError, RunCancelled, RunExpired, RunFailed, RunSkipped
+    from flowfabric.errors import (
+        FlowFabricError,
+        RequestDeclined,
+        RequestUnanswered,
+        RunCancelled,
+        RunExpired,
+        RunFailed,
+        RunSkipped,
+    )
     from flowfabric.handlers import BoundCall, Handler
     from flowfabric.handlers.carried import Carried
     from flowfabric.handlers.dependencies import Depends
@@ -66,6 +74,8 @@ __all__ = [
     "PublishedWaitpoint",
     "Quota",
     "ReceivedSignal",
+    "RequestDeclined",
+    "RequestUnanswered",
     "Retry",
     "Run",
     "RunCancelled",

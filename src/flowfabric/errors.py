@@ -261,6 +261,22 @@ class StoreReplaced(StoreUnusable):
     """The store was replaced after this process opened it. Restart the process to use the new store."""
 
 
+# Requests without a reply
+
+
+class RequestDeclined(StateRefusal):
+    """The handler has declined the request. See its reason."""
+
+    @property
+    def reason(self) -> str:
+        """The reason that the handler has given."""
+        return self.details.get("reason", "")
+
+
+class RequestUnanswered(StateRefusal):
+    """The run has ended without replying, or no longer keeps the reply. Check the run's outcome."""
+
+
 # Runs that ended without success
 
 

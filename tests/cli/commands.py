@@ -39,7 +39,7 @@ ARGUMENTS = {
     "fork": "{run} charge",
     "approvals revoke": "{run} approval ana",
     "signal": "{run} paid",
-    "link": "{run} paid",
+    **dict.fromkeys(("link", "ask", "note"), "{run} paid"),
     "budget limit": "llm --hard tokens=5",
     "quota limit": "mail --requests 5",
     "flow submit": "flow.json",

@@ -24,7 +24,8 @@ async def ask(task: Task) -> None:
     await task.wait_for_signal("go", waitpoint=await task.create_waitpoint("go"))
 
 @ff.handler
-async def greet() -> str:
+async def greet(task: Task) -> str:
+    await task.note(mood="good")
     return "hello"
 
 renamed = FlowFabric()
@@ -56,6 +57,7 @@ READERS = {
     "logs": "{waiting}",
     "explain": "{waiting}",
     "tail": "{ended}",
+    "note": "{ended} mood",
     "events": "",
     "log": "",
     "approvals": "",

@@ -14,7 +14,7 @@ from tests.cli.commands import NOBODY, PARSERS, options_of, words_of
 from tests.server.threaded import served_from_a_thread
 
 READERS = ["show", "steps", "logs", "explain", "tail", "events", "log"]
-OF_OPEN_RUNS = ["approve", "refuse", "approvals revoke", "signal", "token", "link"]
+OF_OPEN_RUNS = ["approve", "refuse", "approvals revoke", "signal", "token", "link", "ask", "note"]
 BULK = ["cancel", "replay", "pause", "unpause", "waive", "delete"]
 KEY = "--key order-1"
 

@@ -23,6 +23,7 @@ WARNED = {
     ],
     "schedule create": [("{0} {0} --every 1w", "order", "ordre")],
     "flow submit": [("{}.json", "order", "ordre")],
+    "ask": [("--key order-1 {} --timeout 1ms", "paid", "payed")],
     "signal": [("--key order-1 {}", "paid", "payed")],
     **{verb: [("--kind {} --yes", "order", "ordre"), ("--lane {} --yes", "slow", "slw")] for verb in BULK},
 }
@@ -88,7 +89,8 @@ def test_every_command_that_changes_something_is_listed_here():
 @pytest.mark.parametrize("command", WARNED)
 def test_a_mistyped_name_gets_a_warning_and_a_known_one_does_not(shop, command):
     for arguments, known, mistyped in WARNED[command]:
-        shop.out(*shlex.split(f"{command} {arguments.format(mistyped)}"))
+        code, _ = shop.run(*shlex.split(f"{command} {arguments.format(mistyped)}"))
+        assert code == (4 if command == "ask" else 0)
         assert f"{mistyped!r}. Did you mean {known!r}?" in shop.err, arguments
         shop.run(*shlex.split(f"{command} {arguments.format(known)}"))
         assert "warning" not in shop.err, arguments

@@ -25,6 +25,7 @@ def test_the_signature_lists_every_option_with_its_default(ff) -> None:
         "lane": "default",
         "priority": 0,
         "retry_on": (),
+        "give_up_on": (),
         "capabilities": (),
         "budgets": (),
         "process": False,

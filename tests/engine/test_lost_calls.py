@@ -5,6 +5,7 @@ A read that fails never reaches the store, so reads are failed on the memory sto
 
 import pytest
 
+from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.executions import (
@@ -56,6 +57,7 @@ from flowfabric.contracts.questions import (
     RequestApprovalArgs,
     RevokeAnswerArgs,
 )
+from flowfabric.contracts.replies import REQUEST_CATEGORY, AwaitedValue, WriteReplyArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs, FixResultArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs, SendSignalArgs
 from flowfabric.contracts.streams import BestEffortMode, SummaryMode, TailFramesArgs
@@ -460,6 +462,17 @@ async def replacing_a_failed_try(caller):
         await caller.ask(RecordSleepArgs(**held(claim), name="try", ordinal=0, wake_at=1, failed_try=one))
 
 
+async def replying_to_a_waiting_handler(caller):
+    asked, asker = await started(caller), await started(caller)
+    request = {"execution_id": asked.execution_id, "signal_id": caller.bed.new_id()}
+    await caller.ask(SendSignalArgs(**request, signal_name="add", signal_category=REQUEST_CATEGORY))
+    awaited = {"executions": (asked.execution_id,), "values": (AwaitedValue(**request),)}
+    await caller.ask(SuspendBranchesArgs(**held(asker), suspension_id=caller.bed.new_id(), **awaited))
+    await caller.ask(WriteReplyArgs(**held(asked) | request, payload=b"1", journal_name="reply"))
+    await caller.pass_time(0)
+    await completed(caller, await claimed(caller, asker.execution_id))
+
+
 async def rolling_back(caller):
     claim = await started(caller)
     entry = {"name": "undo", "value": b"1"}
@@ -534,6 +547,7 @@ SCENARIOS = [
     writing_frames_side_by_side,
     recording_steps,
     replacing_a_failed_try,
+    replying_to_a_waiting_handler,
     rolling_back,
     cleaning_up_after_success,
     labelling_side_by_side,

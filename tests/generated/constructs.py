@@ -51,6 +51,10 @@ LEAVES = {
             await patient.step('poll', int, at)
         except (TimeoutError, ValueError) as error:
             return repr(error.__cause__), await step(at)""",
+    "run.ask": """
+        desk = await task.submit('desk', at)
+        note = await desk.wait_for_note('at')
+        return own(at, note), own(at, await desk.ask('echo', at, idempotency_key=at))""",
 }
 NODES = {
     "sequence": "first = await A(at + 'a.')\nbuild_on(at + 'a.')\nreturn first, await B(at + 'b.')",
@@ -296,7 +300,7 @@ PLAIN_NODES = {
     "inside a step": "return task.step('block', lambda: repr(A(at + 'a.')))",
 }
 
-OUTSIDE_STEPS = {"task.now", "thread pool", "compensation", "on_end"}
+OUTSIDE_STEPS = {"task.now", "thread pool", "compensation", "on_end", "run.ask"}
 """In a step the clock is not recorded, a pool's threads do not know that they are in one, and no compensation
 can be registered."""
 TIMED = {

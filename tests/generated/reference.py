@@ -4,7 +4,6 @@ Comparing runs with each other misses a fault that they share. This run shows wh
 """
 
 import asyncio
-import functools
 import inspect
 import sys
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -49,7 +48,10 @@ class TrivialTask:
         return at
 
     async def submit(self, kind, at):
-        return SimpleNamespace(result=functools.partial(self.call, kind, at))
+        async def answer(*_, **__):
+            return at
+
+        return SimpleNamespace(result=answer, ask=answer, wait_for_note=answer)
 
     async def wait_for_signal(self, name):
         return SimpleNamespace(payload=name)

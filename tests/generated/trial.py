@@ -163,6 +163,13 @@ class Trial:
         async def child(at: str) -> str:
             return at
 
+        @ff.handler
+        async def desk(task: Task, at: str) -> None:
+            await task.note(at=at)
+            while True:
+                got = await task.wait_for_signal("echo")
+                await task.reply(got, got.payload)
+
         async def handler(task: Task) -> None:
             with self.running(task) as names:
                 await names["main"](".")

@@ -213,6 +213,25 @@ async def on_end(ff, task, number):
     await task.on_end("release", echo, await task.step("acquire", echo, number))
 
 
+async def own_request(ff, task):
+    async def send() -> None:
+        with suppress(TimeoutError):
+            await ff.run(task.execution_id).ask("question", timeout=0)
+
+    await task.step("send", send)
+    return await task.wait_for_signal("question")
+
+
+@round_
+async def reply(ff, task, number):
+    await task.reply(await own_request(ff, task), number)
+
+
+@round_
+async def decline(ff, task, number):
+    await task.decline(await own_request(ff, task), "no")
+
+
 # Groups
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import httpx
 
-from flowfabric import Debounce, RunFailed, SignalTimeout
+from flowfabric import Debounce, RequestDeclined, RunFailed, SignalTimeout
 from flowfabric.integrations.httpx import http_client
 from flowfabric.integrations.sqlalchemy import once
 from tests.coding import CLASSIFIED
@@ -383,6 +383,18 @@ async def submit_and_signal(task, world):
     await task.sleep(HOUR)
     await run.signal("word", "second")
     return await run.result()
+
+
+@feature
+async def submit_and_ask(task, world):
+    run = await world.ff.submit("server", world.job("serve", HOUR))
+    answers = [await run.wait_for_note("desk")]
+    for _ in range(2):
+        try:
+            answers.append(await run.ask("order", CLASSIFIED))
+        except RequestDeclined as declined:
+            answers.append(declined.reason)
+    return answers
 
 
 @feature

@@ -82,6 +82,16 @@ async def listen(task, world, job):
     return [*words, await task.step("heard", world.effect, job["name"])]
 
 
+async def serve(task, world, job):
+    """Declines the first request, and answers the second after a step."""
+    with suppress(SignalTimeout):
+        await task.note(desk="open")
+        await task.decline(await task.wait_for_signal("order", timeout=YEAR), "not yet")
+        got = await task.wait_for_signal("order", timeout=YEAR)
+        await task.sleep(job["duration"])
+        await task.reply(got, [got.payload, await task.step("serve", world.effect, job["name"])])
+
+
 @contextmanager
 def deployment(trial, version=1, fits=True):
     """An app with all handlers, in the style of the trial."""
@@ -125,6 +135,7 @@ def deployment(trial, version=1, fits=True):
     register("child", work, lock=lambda job: job.get("lock"))
     register("independent", work)
     register("listener", listen)
+    register("server", serve)
 
     @ff.handler
     async def hook(task: Task, failure: Failure[dict]) -> None:

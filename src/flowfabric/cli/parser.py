@@ -331,6 +331,19 @@ def _signal_verbs(verbs: Any) -> None:
     verb.add("--idempotency-key KEY", "deduplication key; signals with the same key are delivered only once")
     verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
 
+    summary = "send a signal to a run, and print the handler's reply"
+    verb = _run_verb(verbs, "ask", summary, "replies:ask", writes=True, choice="open", is_alone=False)
+    verb.add("NAME", "the signal's name")
+    verb.add("--payload JSON", f"the signal's payload: {_JSON}")
+    verb.add("--timeout TIME", "maximum time to wait; the run still gets the signal", values.duration_ms)
+    verb.add("--idempotency-key KEY", "asking again with the same key finds the first reply")
+    verb.add("--as PERSON", "name to record as the sender", dest="identity", shown="your user name")
+
+    summary = "wait until a run has a note, and print it"
+    verb = _run_verb(verbs, "note", summary, "replies:note", writes=False, choice="open", is_alone=False)
+    verb.add("NAME", "the note's name")
+    verb.add("--timeout TIME", "maximum time to wait", values.duration_ms)
+
     summary = "print an open waitpoint's token, which lets its holder send a signal"
     verb = _run_verb(verbs, "token", summary, "signals:token", writes=False, choice="open", is_alone=False)
     verb.add("[WAITPOINT]", "the waitpoint's id; optional if only one waitpoint is open", values.uuid)

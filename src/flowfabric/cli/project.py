@@ -20,6 +20,7 @@ _VALUES: Final = {
     ("replay", None): ("input",),
     ("fork", None): ("input",),
     ("signal", None): ("payload",),
+    ("ask", None): ("payload",),
     ("schedule", "create"): ("second",),
     ("flow", "submit"): ("subject",),
 }

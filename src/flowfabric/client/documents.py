@@ -59,6 +59,18 @@ class RunAnswer(RunSummary, kw_only=True):
     """The result of a completed run, if the result is not JSON."""
 
 
+class ValueAnswer(msgspec.Struct):
+    """A reply or a note. With the status 202 it has not come yet."""
+
+    execution_id: str
+    signal_id: str | None
+    """The id of the request, under which its reply can be read later."""
+    value: Any
+    """The value, if it is JSON."""
+    value_base64: bytes | None
+    """The value, if it is not JSON."""
+
+
 class StepDocument(msgspec.Struct):
     """A step that has returned."""
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.replies import AwaitedValue
     from flowfabric.engine.interface import AnyEngine
 
 T = TypeVar("T")
@@ -87,10 +88,12 @@ class Open(NamedTuple):
     Attributes:
         execution_id: the execution whose end should trigger the next check, if there is any.
         may_end_earlier: whether the run or flow can end while that execution is still unfinished.
+        value: the reply or the note of that execution that ends the wait too.
     """
 
     execution_id: str | None
     may_end_earlier: bool = False
+    value: AwaitedValue | None = None
 
 
 class Awaited(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -12,6 +12,7 @@ from flowfabric import errors
 from flowfabric.client.corrections import InputForm, bound_input, lock_fields, plain_input
 from flowfabric.client.history import Logs, Step, read_logs, read_steps
 from flowfabric.client.links import make_link
+from flowfabric.client.replies import decoded, reply_to, wait_for_value
 from flowfabric.client.run_calls import (
     Awaited,
     Ended,
@@ -24,7 +25,7 @@ from flowfabric.client.run_calls import (
 )
 from flowfabric.client.timeouts import result_timeout
 from flowfabric.client.updates import Updates
-from flowfabric.codec import decode_result, encode_message
+from flowfabric.codec import decode_result, encode_message, require_type
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
@@ -33,6 +34,7 @@ from flowfabric.contracts.ids import Amount, Name
 from flowfabric.contracts.logs import LogsPage
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
+from flowfabric.contracts.replies import REQUEST_CATEGORY, AwaitedValue
 from flowfabric.contracts.runs import FindRunArgs, ReadRunArgs, RunView
 from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.contracts.states import PublicState, WaitpointState
@@ -444,6 +446,67 @@ class Run(Generic[T]):
                 waitpoints accept any signal. In the last case, use a waitpoint's key as the name.
             SignalLimitExceeded: the execution has received or buffered too many signals.
         """
+        return await self._signal(name, payload, source_identity, idempotency_key, "")
+
+    @overload
+    async def ask(
+        self,
+        name: str,
+        payload: Any = None,
+        *,
+        reply_type: type[R],
+        timeout: timedelta | float | None = None,
+        source_identity: str = "",
+        idempotency_key: str | None = None,
+    ) -> R: ...
+
+    @overload
+    async def ask(
+        self,
+        name: str,
+        payload: Any = None,
+        *,
+        reply_type: Any = Any,
+        timeout: timedelta | float | None = None,
+        source_identity: str = "",
+        idempotency_key: str | None = None,
+    ) -> Any: ...
+
+    async def ask(
+        self,
+        name: str,
+        payload: Any = None,
+        *,
+        reply_type: Any = Any,
+        timeout: timedelta | float | None = None,
+        source_identity: str = "",
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Send a signal, and wait until the handler answers it with ``task.reply``.
+
+        Args:
+            name: the name of the signal that the handler waits for.
+            payload: any JSON-serialisable value, or bytes.
+            reply_type: the type to decode the reply into. By default it is plain JSON data.
+            timeout: how long to wait once the signal is accepted; None waits for ever.
+            source_identity: the sender's name, which is recorded with the signal.
+            idempotency_key: a key with which asking again sends nothing, and finds the first reply.
+
+        Raises:
+            RequestDeclined: the handler has called ``task.decline``, or could not read the payload.
+            RequestUnanswered: the execution has ended without replying.
+            TimeoutError: no reply has come in time. The handler still gets the signal.
+            ExecutionNotFound, IdempotencyConflict, InvalidInput, SignalLimitExceeded: as for ``signal``.
+        """
+        timeout_ms = timeout_ms_of(timeout)
+        require_type(reply_type, f"the reply to {name!r}")
+        sent = await self._signal(name, payload, source_identity, idempotency_key, REQUEST_CATEGORY)
+        view = await wait_for_value(self._sender, reply_to(self.execution_id, sent), timeout_ms)
+        return decoded(view, reply_type)
+
+    async def _signal(
+        self, name: str, payload: Any, source_identity: str, idempotency_key: str | None, category: str
+    ) -> DeliverSignalResult:
         execution_id = await self._id()
 
         def deliver(sender: Sender) -> Awaitable[DeliverSignalResult]:
@@ -456,6 +519,7 @@ class Run(Generic[T]):
                 source_identity=source_identity,
                 idempotency_key=idempotency_key,
                 signal_id=sender.uuid(),
+                category=category,
             )
 
         call = "run.signal", execution_id, name
@@ -546,6 +610,28 @@ class Run(Generic[T]):
         read = ReadNotesArgs(execution_id=await self._id())
         notes = await send(self._sender, ("run.notes", read.execution_id), read)
         return msgspec.json.decode(notes.document, type=dict[str, Any])
+
+    @overload
+    async def wait_for_note(
+        self, name: str, *, note_type: type[R], timeout: timedelta | float | None = None
+    ) -> R: ...
+
+    @overload
+    async def wait_for_note(
+        self, name: str, *, note_type: Any = Any, timeout: timedelta | float | None = None
+    ) -> Any: ...
+
+    async def wait_for_note(
+        self, name: str, *, note_type: Any = Any, timeout: timedelta | float | None = None
+    ) -> Any:
+        """Wait until the execution has the note with this name, and return its value as ``note_type``.
+
+        Raises:
+            RequestUnanswered: the execution has ended without the note.
+            TimeoutError: the note was not set in time.
+        """
+        value = AwaitedValue(execution_id=await self._id(), note=name)
+        return decoded(await wait_for_value(self._sender, value, timeout_ms_of(timeout)), note_type)
 
     async def steps(
         self, order: Literal["recorded", "latest", "slowest"] = "recorded", *, limit: int | None = None
@@ -696,6 +782,7 @@ async def send_signal(
     source_identity: str,
     idempotency_key: str | None,
     signal_id: str | None = None,
+    category: str = "",
 ) -> DeliverSignalResult:
     """Send a named signal to an execution; see ``Run.signal``."""
     data, encoding = (None, None) if payload is None else encode_message(payload)
@@ -704,6 +791,7 @@ async def send_signal(
             execution_id=execution_id,
             signal_id=signal_id or new_signal_id(),
             signal_name=name,
+            signal_category=category,
             source_type="submitter",
             source_identity=source_identity,
             payload=data,

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.questions import *
     from flowfabric.contracts.quotas import *
     from flowfabric.contracts.reads import *
+    from flowfabric.contracts.replies import *
     from flowfabric.contracts.retention import *
     from flowfabric.contracts.rollback import *
     from flowfabric.contracts.runs import *

@@ -27,6 +27,7 @@ from flowfabric.contracts.limits import (
     SIGNALS_PER_EXECUTION_MAX,
     WAITPOINTS_PER_SUSPENSION_MAX,
 )
+from flowfabric.contracts.replies import AwaitedValue
 from flowfabric.contracts.suspensions import SuspensionReasonCode, UnreadableSignal, WaitpointBinding
 from flowfabric.errors import InvalidInput
 
@@ -108,6 +109,8 @@ class BranchesAnswered(Outcome, tag="Answered"):
     """
     executions: tuple[ExecutionId, ...] = ()
     """The awaited executions that have ended, or that do not exist in the waiting execution's namespace."""
+    values: tuple[AwaitedValue, ...] = ()
+    """The awaited replies and notes that are no longer open."""
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
@@ -149,6 +152,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """Whether the worker keeps the execution's journal in memory, and so should get its next claim."""
     cached_entries: CachedEntries = ()
     """Entries that the worker keeps. If a failover has lost one of them, ``is_cached`` has no effect."""
+    values: Annotated[tuple[AwaitedValue, ...], Meta(max_length=AWAITED_EXECUTIONS_MAX)] = ()
+    """The replies and notes of ``executions`` that end the wait too."""
 
     @property
     def is_single_wait(self) -> bool:

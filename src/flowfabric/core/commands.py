@@ -282,6 +282,7 @@ class FlagAwaitedArgs(Command[Settled]):
     """Mark an execution as awaited, before another execution starts waiting for it to end."""
 
     execution_id: ExecutionId
+    for_value: bool = False
 
 
 class WakeWaitersArgs(Command[Settled]):
@@ -289,6 +290,8 @@ class WakeWaitersArgs(Command[Settled]):
 
     ended_id: ExecutionId
     first_page_only: bool = False
+    value: str = ""
+    """A request's id or ``notes``, to wake those that wait for this value instead of the end."""
 
 
 class WakeWaiterArgs(Command[Settled]):
@@ -296,6 +299,7 @@ class WakeWaiterArgs(Command[Settled]):
 
     execution_id: ExecutionId
     ended_id: ExecutionId
+    value: str = ""
 
 
 class SettleWaitersArgs(Command[Settled]):
@@ -303,7 +307,8 @@ class SettleWaitersArgs(Command[Settled]):
 
     execution_id: ExecutionId
     generation: int
-    """The finished execution's replay count, read before the executions waiting for it were listed."""
+    """The execution's replay count, or its notes' version, read before the waiters were listed."""
+    value: str = ""
 
 
 class RetentionSettled(Outcome, tag="Settled"):

@@ -42,10 +42,12 @@ from flowfabric.core.records import (
     Lock,
     LockRelease,
     Message,
+    Notes,
     PendingRelease,
     Question,
     QuotaPolicy,
     Record,
+    Reply,
     Schedule,
     StreamMeta,
     Suspension,
@@ -55,6 +57,7 @@ from flowfabric.core.records import (
     WorkerRegistration,
 )
 from flowfabric.core.state import PUBLIC_OF_OUTCOME, first_blocker
+from flowfabric.core.topics import value_subject
 from flowfabric.core.vocabulary import BlockerKind, Continuation, LeaseState, LockPhase
 
 if TYPE_CHECKING:
@@ -519,9 +522,10 @@ def _awaiting_rows(execution: Execution) -> set[IndexRow]:
         else (WAITING, wait.budget_id, claim_order(execution.priority, execution.created_at), member)
         for wait in execution.awaited_headroom
     }
+    values = (value_subject(one.execution_id, one.signal_id) for one in execution.awaited_values)
     return rows | {
         (WAITERS, index_scope(execution.namespace, awaited), execution.created_at, member)
-        for awaited in execution.retained_executions
+        for awaited in (*execution.retained_executions, *values)
     }
 
 
@@ -641,6 +645,13 @@ def _dedup_rows(dedup: Dedup) -> set[IndexRow]:
 def _journal_rows(entry: JournalRecord) -> set[IndexRow]:
     scope = index_scope(entry.execution_id, str(entry.generation))
     return {(JOURNAL, scope, entry.recorded_at, entry.identity)}
+
+
+def _value_rows(record: Notes | Reply) -> set[IndexRow]:
+    if record.waiters_due_at is None:
+        return set()
+    subject = value_subject(record.execution_id, record.signal_id if isinstance(record, Reply) else None)
+    return {(DUE_WAITERS, "", record.waiters_due_at, subject)}
 
 
 def _stream_rows(stream: StreamMeta) -> set[IndexRow]:
@@ -784,6 +795,8 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     KeyReservation: _key_reservation_rows,
     Dedup: _dedup_rows,
     JournalRecord: _journal_rows,
+    Notes: _value_rows,
+    Reply: _value_rows,
     StreamMeta: _stream_rows,
     Message: _message_rows,
     Flow: _flow_rows,

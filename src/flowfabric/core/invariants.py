@@ -42,11 +42,13 @@ from flowfabric.core.records import (
     LockWaiter,
     MailboxPage,
     Message,
+    Notes,
     PastAttempt,
     Payload,
     PendingRelease,
     QuotaPolicy,
     QuotaWindow,
+    Reply,
     Schedule,
     Sharing,
     StreamMeta,
@@ -76,6 +78,7 @@ from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST
 from flowfabric.core.rules.shared.mailbox_pages import summary_of
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import situation_of
+from flowfabric.core.topics import NOTES
 from flowfabric.core.vocabulary import BlockerKind, GrantKind, LeaseState, LockPhase
 
 if TYPE_CHECKING:
@@ -861,6 +864,9 @@ def owner_key(row: IndexRow) -> Key:
         kind = kind.partition("/")[0]
         identities = {Lock.KIND: lock_id, Execution.KIND: execution_of_ticket(ticket)}
         return f"{kind}/{identities.get(kind, ticket)}"
+    if index == indexes.DUE_WAITERS and "/" in member:
+        owner, _, value = member.partition("/")
+        return key_for(Notes, owner) if value == NOTES else key_for(Reply, member)
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
     if index in (indexes.DUE_HEADROOM, indexes.DUE_DELETION, indexes.RETENTION_RECHECK):

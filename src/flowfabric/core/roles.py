@@ -73,6 +73,8 @@ class Role(StrEnum):
     """The fact that such a waitpoint was closed unused."""
     NOTES = "notes"
     """The values that ``task.note`` has written."""
+    REPLY = "reply"
+    """The fact that the handler has answered or declined a request."""
     TAGS = "tags"
     """The tags that ``task.set_tags`` has written."""
     USAGE = "usage"
@@ -186,11 +188,15 @@ RUN_FACTS: Final = frozenset(
 )
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
 
-REQUIRED: Final = CALLS - {Role.SLEEP, Role.WAIT, Role.RUN_CALL, Role.NOTES, Role.TAGS}
+REQUIRED: Final = CALLS - {Role.SLEEP, Role.WAIT, Role.RUN_CALL, Role.NOTES, Role.REPLY, Role.TAGS}
 """The calls that a re-run must reach before it begins a new call. Otherwise the code has changed."""
-ADDABLE: Final = frozenset({Role.NOTES, Role.TAGS, Role.USAGE, Role.RESERVATION, Role.COMPENSATION})
+ADDABLE: Final = frozenset(
+    {Role.NOTES, Role.REPLY, Role.TAGS, Role.USAGE, Role.RESERVATION, Role.COMPENSATION}
+)
 """The calls that a deployment may add anywhere. Once recorded, those in ``REQUIRED`` must be reached too."""
-ACTIONS: Final = CALLS - (ADDABLE - {Role.TAGS}) - {Role.SLEEP, Role.WAIT, Role.WINNERS, Role.WAITPOINT}
+ACTIONS: Final = (
+    CALLS - (ADDABLE - {Role.REPLY, Role.TAGS}) - {Role.SLEEP, Role.WAIT, Role.WINNERS, Role.WAITPOINT}
+)
 """The calls that show that a handler has accepted a person's answer, if they follow it in the journal."""
 RESULTS: Final = (CALLS - {Role.USAGE, Role.RESERVATION}) | {Role.FAILURE, Role.QUESTION}
 """The entries that a re-run takes instead of computing them again, from a lock's state for example.

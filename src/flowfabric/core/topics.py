@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from flowfabric.core.events import Family
 
 ENDED: Final = "ended/"
+NOTES: Final = "notes"
 EVENTS: Final = "events"
 """The topic published by every commit that has events, and by every commit of another process."""
 REGISTRY: Final = "registry"
@@ -45,6 +46,16 @@ def flow_feed_topic(flow_id: str) -> str:
 def ended_topic(execution_id: str) -> str:
     """Return the topic published when an execution ends."""
     return ENDED + execution_id
+
+
+def value_topic(execution_id: str, signal_id: str | None) -> str:
+    """Return the topic published when a request is answered or, with None, when notes are written."""
+    return f"value/{value_subject(execution_id, signal_id)}"
+
+
+def value_subject(execution_id: str, signal_id: str | None) -> str:
+    """Return the name under which the waiters for a reply, or with None for notes, are listed."""
+    return f"{execution_id}/{signal_id or NOTES}"
 
 
 def feed_topic(family: Family, namespace: str) -> str:

@@ -41,6 +41,7 @@ from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.locks import LockInfo
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionResultArgs
+from flowfabric.contracts.replies import ReplyView
 from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
@@ -96,6 +97,7 @@ _RECEIVED: Final[dict[type, tuple[tuple[str, str | None], ...]]] = {
     ParentResult: (("result", "encoding"),),
     LockInfo: (("state", "state_encoding"),),
     ResumeSignal: (("payload", "payload_encoding"),),
+    ReplyView: (("payload", "payload_encoding"),),
     SignalInfo: (("payload", "payload_encoding"),),
 }
 """The parts of results that have payloads, with the field of each payload and of its encoding, if any."""

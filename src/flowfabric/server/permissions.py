@@ -115,6 +115,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "read_kind_history",
         "read_lock",
         "read_logs",
+        "read_note",
         "read_notes",
         "read_next_claim",
         "read_operator_log",
@@ -192,6 +193,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "update_progress",
         "withdraw_declaration",
         "write_notes",
+        "write_reply",
         "write_tags",
     ),
     _SUBMITS | _WORKS | _OPERATES: (
@@ -205,7 +207,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     # Workers may expire an execution too, because the command has no effect before the execution's deadline.
     _WORKS | _OPERATES: ("expire_execution", "read_hash_seed"),
     _SIGNALS: ("answer_question", "buffer_signal", "deliver_signal", "send_signal"),
-    _READS | _SIGNALS: ("find_run", "list_questions"),
+    _READS | _SIGNALS: ("find_run", "list_questions", "read_reply"),
     _OPERATES: (
         "ack_cancel_member",
         "advance_bulk",

@@ -24,6 +24,7 @@ from flowfabric.contracts.limits import U64_MAX
 from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.packed import unpack
 from flowfabric.contracts.reads import GetExecutionResultArgs
+from flowfabric.contracts.replies import ReadNoteArgs, ReadReplyArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.schema import Form
 from flowfabric.contracts.streams import ReadFramesArgs, ReadSummaryArgs, TailFramesArgs
@@ -72,6 +73,8 @@ SUBMITTER_READS: Final = (
     TailFramesArgs,
     ReadSummaryArgs,
     ReadNotesArgs,
+    ReadNoteArgs,
+    ReadReplyArgs,
 )
 """The read commands whose results are returned to the ``submit`` role with waitpoint tokens unmasked.
 

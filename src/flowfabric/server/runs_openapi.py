@@ -128,7 +128,7 @@ def _signal_paths(
         options = [reference for _, reference in known]
         body = {"schema": options[0] if len(options) == 1 else {"anyOf": options}}
         segment = quote(name, safe="")
-        for path in (path for path in paths if path.endswith("/signals/{name}")):
+        for path in (path for path in paths if path.endswith(("/signals/{name}", "/requests/{name}"))):
             general = paths[path]["post"]
             operation = general | {
                 "operationId": f"{general['operationId']}.{segment}",

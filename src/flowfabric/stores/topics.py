@@ -13,6 +13,8 @@ from flowfabric.core.records import (
     Flow,
     FlowProgress,
     JournalRecord,
+    Notes,
+    Reply,
     WorkerRegistration,
     key_for,
 )
@@ -26,6 +28,7 @@ from flowfabric.core.topics import (
     flow_feed_topic,
     flow_topic,
     journal_topic,
+    value_topic,
 )
 
 if TYPE_CHECKING:
@@ -51,6 +54,8 @@ def topics_of_commit(commit: Commit) -> set[str]:
             topics.add(journal_topic(record.execution_id))
         elif type(record) is ChildGroup:
             topics.add(children_topic(record.execution_id))
+        elif type(record) is Notes or (type(record) is Reply and record.answered_at is not None):
+            topics.add(value_topic(record.execution_id, getattr(record, "signal_id", None)))
         elif type(record) is Flow or type(record) is FlowProgress:
             topics.add(flow_topic(record.flow_id))
         elif record is None and change.key.startswith(_EXECUTION):

@@ -468,6 +468,14 @@ class SyncTask(Claimed):
         """Wait for a signal with the given name; see ``Task.wait_for_signal``."""
         return self._runtime.block_on(self._task.wait_for_signal(name, **options))
 
+    def reply(self, request: ReceivedSignal, value: Any = None) -> None:
+        """Give the caller of ``Run.ask`` its reply; see ``Task.reply``."""
+        self._runtime.block_on(self._task.reply(request, value))
+
+    def decline(self, request: ReceivedSignal, reason: str) -> None:
+        """Decline a request; see ``Task.decline``."""
+        self._runtime.block_on(self._task.decline(request, reason))
+
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
         """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""
         return self._runtime.call_from_thread(

@@ -37,6 +37,7 @@ from flowfabric.task.calls import (
     children,
     groups,
     readings,
+    replies,
     reports,
     rollback,
     signal_waits,
@@ -603,6 +604,22 @@ class Task(Claimed):
             stated_schema=schema,
             prompt=prompt,
         )
+
+    async def reply(self, request: ReceivedSignal, value: Any = None) -> None:
+        """Give the caller of ``Run.ask`` its reply. The first answer stands, and a plain signal gets none.
+
+        Args:
+            request: the value that ``wait_for_signal`` has returned.
+            value: any JSON-serialisable value, or bytes.
+
+        Raises:
+            Unencodable: the value cannot be stored, or is larger than 1 MiB.
+        """
+        await replies.answer(self._runtime, request, value, is_declined=False)
+
+    async def decline(self, request: ReceivedSignal, reason: str) -> None:
+        """Answer a request as ``reply`` does, so that its caller gets ``RequestDeclined`` with the reason."""
+        await replies.answer(self._runtime, request, reason, is_declined=True)
 
     async def wait_for_approval(
         self,

@@ -28,6 +28,7 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.leases import ReadNextClaimArgs, RenewLeaseArgs
 from flowfabric.contracts.notes import WriteNotesArgs
+from flowfabric.contracts.replies import WriteReplyArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.contract import Rule, type_misfit
@@ -205,7 +206,7 @@ class _ReadOnlyEngine:
                 self.finding = Finding(f"the handler raised {command.failure_reason}", held_back=False)
             case CompleteExecutionArgs() | AppendFrameArgs() | UpdateProgressArgs():
                 pass
-            case WriteNotesArgs() | WriteTagsArgs() if _has_records_ahead():
+            case WriteNotesArgs() | WriteReplyArgs() | WriteTagsArgs() if _has_records_ahead():
                 pass
             case RecordStepArgs(role=role) if role == Role.DRIFT or (
                 role in _DISCARDED and _has_records_ahead()

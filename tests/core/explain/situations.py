@@ -17,6 +17,7 @@ from flowfabric.contracts.journal import FailedTry
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.questions import ApprovalTerms
 from flowfabric.contracts.quotas import QuotaPolicyLimits
+from flowfabric.contracts.replies import AwaitedValue
 from flowfabric.contracts.states import (
     AttemptLifecycle,
     AttemptType,
@@ -220,6 +221,11 @@ SITUATIONS = {
     "many children": blocked(BlockerKind.CHILDREN, after=3 * HOUR, child_groups=children(2_000, b"\x03")),
     "children, without a record": blocked(BlockerKind.CHILDREN),
     "other runs": blocked(BlockerKind.CHILDREN, awaited_executions=(OTHER, THIRD, OTHER, THIRD)),
+    "another run's note": blocked(
+        BlockerKind.CHILDREN,
+        awaited_executions=(OTHER,),
+        awaited_values=(AwaitedValue(execution_id=OTHER, note="link"),),
+    ),
     "other runs of its schedule": blocked(BlockerKind.SIBLINGS, tags={"flowfabric.schedule": "nightly"}),
     "earlier siblings": blocked(BlockerKind.SIBLINGS, "10 of these 200 children run at a time"),
     "an upstream": upstreams(1, OTHER),

@@ -29,6 +29,7 @@ from flowfabric.contracts.leases import (
     RevokeLeaseArgs,
 )
 from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
+from flowfabric.contracts.replies import WriteReplyArgs
 from flowfabric.core.indexes import eligible_scope
 from flowfabric.engine.operations import leases
 from flowfabric.stores.memory import MemoryStore
@@ -369,7 +370,12 @@ async def with_step_limits(bed, claim):
     await resumed(bed, claim)
 
 
-@pytest.mark.parametrize("use", [with_on_end, with_step_limits])
+async def with_reply(bed, claim):
+    await bed.execute(WriteReplyArgs(**fenced(claim), signal_id=bed.new_id(), journal_name="reply"))
+    await resumed(bed, claim)
+
+
+@pytest.mark.parametrize("use", [with_on_end, with_reply, with_step_limits])
 async def test_an_older_journal_that_uses_a_newer_feature_needs_a_newer_worker(bed, use):
     await resumed(bed, await begin(bed, FORMAT_4))
     await use(bed, *await claims(bed, CURRENT))

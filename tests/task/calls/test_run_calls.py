@@ -68,7 +68,9 @@ def with_helpers(ff):
         heard = []
         with suppress(SignalTimeout):
             while True:
-                heard.append((await task.wait_for_signal("word", timeout=HOUR)).payload)
+                got = await task.wait_for_signal("word", timeout=HOUR)
+                heard.append(got.payload)
+                await task.reply(got, len(heard))
         return heard
 
     @ff.handler
@@ -112,6 +114,10 @@ async def signals(ff, task, run):
     for word in ("a", "b", "a"):
         await run.signal("word", word)
     return await run.result()
+
+
+async def asks(ff, task, run):
+    return [await run.wait_for_note("phase"), await run.ask("word", "a"), await run.ask("word", "a")]
 
 
 async def reads(ff, task, run):
@@ -177,6 +183,7 @@ async def timeouts(ff, task, run):
 METHODS = {
     signals: ("listener", None, ["a", "b", "a"], {}),
     reads: ("listener", None, ["suspended", "listener", {"phase": "listening"}, None, True, "completed"], {}),
+    asks: ("listener", None, ["listening", 1, 2], {}),
     cancels: ("job", 1, "cancelled", {}),
     answers: ("asker", None, [True, False], {}),
     replays: ("chatty", None, 1, {}),

@@ -119,7 +119,7 @@ async def send_signal(arguments: Namespace) -> int:
     async with open_engine(arguments) as engine:
         if arguments.waitpoint is None:
             outcome = await engine.execute(SendSignalArgs(**fields))
-            await _warn_if_not_awaited(engine, arguments, outcome)
+            await warn_if_not_awaited(engine, arguments, outcome)
         else:
             if arguments.token is None:
                 waitpoint_token = await read_token(engine, arguments.execution_id, arguments.waitpoint)
@@ -131,7 +131,7 @@ async def send_signal(arguments: Namespace) -> int:
     return _report(arguments, outcome)
 
 
-async def _warn_if_not_awaited(engine: AnyEngine, arguments: Namespace, outcome: DeliverSignalResult) -> None:
+async def warn_if_not_awaited(engine: AnyEngine, arguments: Namespace, outcome: DeliverSignalResult) -> None:
     """Say so if a signal was buffered although its run waits for signals with other names."""
     if (
         isinstance(outcome, SignalDuplicate)

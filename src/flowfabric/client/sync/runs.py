@@ -71,6 +71,70 @@ class Run(Twin[AsyncRun[T]]):
         """
         return self._portal.call_journalled(lambda: self._inner.result(timeout))
 
+    @overload
+    def ask(
+        self,
+        name: str,
+        payload: Any = None,
+        *,
+        reply_type: type[R],
+        timeout: timedelta | float | None = None,
+        source_identity: str = "",
+        idempotency_key: str | None = None,
+    ) -> R: ...
+
+    @overload
+    def ask(
+        self,
+        name: str,
+        payload: Any = None,
+        *,
+        reply_type: Any = Any,
+        timeout: timedelta | float | None = None,
+        source_identity: str = "",
+        idempotency_key: str | None = None,
+    ) -> Any: ...
+
+    def ask(
+        self,
+        name: str,
+        payload: Any = None,
+        *,
+        reply_type: Any = Any,
+        timeout: timedelta | float | None = None,
+        source_identity: str = "",
+        idempotency_key: str | None = None,
+    ) -> Any:
+        """Send a signal, and wait for the handler's reply; see ``flowfabric.Run.ask``."""
+        return self._portal.call_journalled(
+            lambda: self._inner.ask(
+                name,
+                payload,
+                reply_type=reply_type,
+                timeout=timeout,
+                source_identity=source_identity,
+                idempotency_key=idempotency_key,
+            )
+        )
+
+    @overload
+    def wait_for_note(
+        self, name: str, *, note_type: type[R], timeout: timedelta | float | None = None
+    ) -> R: ...
+
+    @overload
+    def wait_for_note(
+        self, name: str, *, note_type: Any = Any, timeout: timedelta | float | None = None
+    ) -> Any: ...
+
+    def wait_for_note(
+        self, name: str, *, note_type: Any = Any, timeout: timedelta | float | None = None
+    ) -> Any:
+        """Wait until the execution has a note; see ``flowfabric.Run.wait_for_note``."""
+        return self._portal.call_journalled(
+            lambda: self._inner.wait_for_note(name, note_type=note_type, timeout=timeout)
+        )
+
     def result_of(self, view: RunView) -> T:
         """Return the handler's result from the view of an execution that has ended."""
         return self._inner.result_of(view)

@@ -164,7 +164,7 @@ def _missing_details(
         if waitpoint.question is None:
             missing += [f"the signal {name!r}" for name in waitpoint.required_signal_names]
     if ids := facts.execution.awaited_executions:
-        missing.append(f"the end of {', '.join(ids[:3])}{' and others' if ids[3:] else ''}")
+        missing.append(f"{_awaited_part(facts)} of {', '.join(ids[:3])}{' and others' if ids[3:] else ''}")
     deadline = min((question.deadline for question in asked if question.deadline is not None), default=None)
     return {"missing": tuple(missing[:NAMES_SHOWN_MAX]), "timeout_at": deadline}
 
@@ -220,8 +220,12 @@ def _other_executions(facts: Facts) -> list[str]:
             first = f", such as {facts.run(children[0])}" if children else ""
             phrases.append(f"{left:,} of {total:,} children{first}")
     if others := facts.execution.awaited_executions:
-        phrases.append(f"the end of {facts.runs(others)}")
+        phrases.append(f"{_awaited_part(facts)} of {facts.runs(others)}")
     return phrases
+
+
+def _awaited_part(facts: Facts) -> str:
+    return "a reply or a note" if facts.execution.awaited_values else "the end"
 
 
 def upstream_ids(facts: Facts) -> tuple[str, ...]:

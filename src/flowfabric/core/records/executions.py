@@ -12,6 +12,7 @@ from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.contracts.replies import AwaitedValue
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
     AttemptLifecycle,
@@ -597,6 +598,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """The digest from which the step keys derive, if the execution has an origin; see ``core.origins``."""
     on_end_count: int = 0
     """The number of the ``compensations`` that also run after success."""
+    awaited_values: tuple[AwaitedValue, ...] = ()
+    """The replies and notes of ``awaited_executions`` that wake the execution before their ends do."""
+    has_value_waiters: bool = False
+    """Whether another execution has ever waited for a reply or a note of this one."""
     needs_format_5: bool = False
     """Whether the handler has used a feature that only workers of journal format 5 or later know."""
 

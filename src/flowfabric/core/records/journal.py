@@ -1,4 +1,4 @@
-"""Records written by handlers: journal entries, notes, and the count of a lease's writes."""
+"""Records written by handlers: journal entries, notes, replies, and the count of a lease's writes."""
 
 from __future__ import annotations
 
@@ -60,10 +60,34 @@ class Notes(Record):
     document: bytes
     position: tuple[int, ...] = ()
     """The position of the latest write among the frames; see ``position_among_frames``."""
+    waiters_due_at: int | None = None
+    """The time of a write whose waiters still have to be woken; see ``core.rules.waiters``."""
 
     @property
     def identity(self) -> str:
         return self.execution_id
+
+
+class Reply(Record):
+    """The answer to a request. It is empty from the request's arrival until the handler gives one."""
+
+    KIND = "reply"
+    LARGE = True
+
+    execution_id: str
+    signal_id: str
+    generation: int
+    """The generation of the mailbox that the request belongs to."""
+    answered_at: int | None = None
+    payload: bytes | None = None
+    payload_encoding: str | None = None
+    is_declined: bool = False
+    waiters_due_at: int | None = None
+    """As for ``Notes``."""
+
+    @property
+    def identity(self) -> str:
+        return f"{self.execution_id}/{self.signal_id}"
 
 
 class LeaseWrites(Record):

@@ -70,6 +70,7 @@ from flowfabric.core.rules.journal import GIVEN_UP, has_entries, journal_entry, 
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
+from flowfabric.core.rules.shared.replies import decided_values
 from flowfabric.core.rules.shared.transitions import (
     clear_wake_conditions,
     close_waitpoints,
@@ -194,7 +195,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     fitting = tuple(wanted for wanted in args.headroom if has_headroom(work, execution, wanted))
     due = _ready_waits(work, execution, args.queued) if args.queued else ()
     ended = ended_executions(work, execution, args.executions)
-    if finished or due or decided or fitting or ended or args.keep_lease:
+    values = decided_values(work, execution, args.values) if args.values else ()
+    if finished or due or decided or fitting or ended or values or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
         if not (finished or work.events) and execution.open_waitpoint_ids == before:
@@ -206,10 +208,9 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
             headroom=fitting,
             due=due,
             executions=ended,
+            values=values,
         )
-    awaited = work.read_all(Execution, args.executions, unchecked=True)
-    if unflagged := [other.execution_id for other in awaited if other is not None and not other.is_awaited]:
-        raise NotFlagged(unflagged)
+    _require_flags(work, args)
     if waiting:
         is_single = args.is_single_wait and not is_approval(waiting[0])
         suspension = _single_wait_suspension(work, execution, draft, waiting) if is_single else None
@@ -222,6 +223,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         execution.cached_by = lease.worker_instance_id
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom
     execution.awaited_executions = execution.retained_executions = args.executions
+    execution.awaited_values = args.values
+    execution.needs_format_5 |= bool(args.values)
     # A concurrent commit that frees headroom or ends an awaited execution cannot see this wait yet, so queue
     # a message that checks the condition again.
     for about, wanted in ((HEADROOM, args.headroom), (EXECUTIONS, args.executions)):
@@ -229,6 +232,17 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
             cause = f"{about}/{execution.lease_epoch}"
             work.add(Message(execution_id=execution.execution_id, about=about, cause=cause, due_at=work.now))
     return BranchesSuspended()
+
+
+def _require_flags(work: Work, args: SuspendBranchesArgs) -> None:
+    asked = {value.execution_id for value in args.values}
+    if unflagged := [
+        other.execution_id
+        for other in work.read_all(Execution, args.executions, unchecked=True)
+        if other is not None
+        and not (other.has_value_waiters if other.execution_id in asked else other.is_awaited)
+    ]:
+        raise NotFlagged(unflagged)
 
 
 def wake(work: Work, execution: Execution, cause: str) -> None:
@@ -318,10 +332,11 @@ def _blocker(work: Work, args: SuspendBranchesArgs) -> Blocker:
             detail=f"budget {name} has no room for {lacking}",
             until_ms=args.wake_at,
         )
+    awaited = "a reply or a note" if args.values else "the end"
     return Blocker(
         kind=BlockerKind.CHILDREN,
         reason=BlockingReason.WAITING_FOR_CHILDREN,
-        detail=f"waits for the end of {args.executions[0]}" if args.executions else "",
+        detail=f"waits for {awaited} of {args.executions[0]}" if args.executions else "",
         until_ms=args.wake_at,
     )
 

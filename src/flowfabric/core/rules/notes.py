@@ -10,19 +10,21 @@ from typing import TYPE_CHECKING
 from flowfabric import errors
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArgs, WriteNotesArgs
+from flowfabric.contracts.replies import ReadNoteArgs, ReplyView
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.replies import note_view
 from flowfabric.core.rules.streams import position_among_frames
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Work
 
 
-def _notes_key(args: WriteNotesArgs | ReadNotesArgs) -> tuple[Key, ...]:
+def _notes_key(args: WriteNotesArgs | ReadNotesArgs | ReadNoteArgs) -> tuple[Key, ...]:
     return (key_for(Notes, args.execution_id),)
 
 
@@ -50,12 +52,16 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
             field="notes", value=f"{len(document)} bytes", rule=f"at most {NOTES_BYTES_MAX} bytes in all"
         )
     # Notes from before a replay may still be stored, and a rule must read a record before replacing it.
-    work.read(Notes, args.execution_id)
+    earlier = work.read(Notes, args.execution_id)
     execution = work.edit(execution)
     execution.notes_version += 1
     execution.last_mutation_at = work.now
     position = position_among_frames(work, execution, is_progress=False)
-    work.add(Notes(execution_id=args.execution_id, document=document, position=position))
+    notes = Notes(execution_id=args.execution_id, document=document, position=position)
+    if execution.has_value_waiters:
+        # Only a new index row is dispatched at once, so its time must differ from that of a pending one.
+        notes.waiters_due_at = work.now - (earlier is not None and earlier.waiters_due_at == work.now)
+    work.add(notes)
     return NotesWritten()
 
 
@@ -66,6 +72,12 @@ def read_notes(work: Work, args: ReadNotesArgs) -> NotesDocument:
     if notes is None:
         return NotesDocument(document=EMPTY_DOCUMENT)
     return NotesDocument(document=notes.document, position=notes.position)
+
+
+@rule(ReadNoteArgs, reads=_notes_key, query=True)
+def read_note(work: Work, args: ReadNoteArgs) -> ReplyView:
+    """Return one note, or whether it may still come."""
+    return note_view(work.execution(args.execution_id), work.read(Notes, args.execution_id), args.name)
 
 
 def notes_of(work: Work, execution: Execution) -> bytes | None:

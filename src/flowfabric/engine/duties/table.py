@@ -24,6 +24,7 @@ from flowfabric.engine.operations.outbox import (
     finish_lock_change,
     forget_pending_release,
     start_lock_change,
+    wake_all,
 )
 from flowfabric.engine.operations.reindex import backfill_indexes
 from flowfabric.engine.operations.retention import trim_log
@@ -132,7 +133,7 @@ _ALWAYS: Final = (
     Duty("index_backfill", "", 3_600_000, whole=backfill_indexes),
     Duty("deletions", indexes.DUE_DELETION, 60_000, _each(commands.FinishDeletionArgs), grace_ms=30_000),
     Duty("message_delivery", indexes.DUE_MESSAGE, 15_000, deliver),
-    Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, _each(commands.WakeWaitersArgs)),
+    Duty("waiter_wakeup", indexes.DUE_WAITERS, 15_000, wake_all),
     Duty("flow_cancellation", indexes.DUE_MEMBER_CANCEL, 15_000, cancel_member),
     Duty("budget_reset", indexes.DUE_BUDGET_RESET, 15_000, _each(commands.RollBudgetArgs)),
     Duty("reserved_usage", indexes.DUE_RESERVED_USAGE, 15_000, _each(commands.LapseReservationsArgs)),

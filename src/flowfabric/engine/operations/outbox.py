@@ -109,7 +109,13 @@ def wake_first_page(member: str) -> WakeWaitersArgs:
 
     A background duty wakes the remaining executions.
     """
-    return WakeWaitersArgs(ended_id=member, first_page_only=True)
+    return msgspec.structs.replace(wake_all(member), first_page_only=True)
+
+
+def wake_all(member: str) -> WakeWaitersArgs:
+    """Build the command that wakes the executions that wait for an execution's end, reply or notes."""
+    execution_id, _, value = member.partition("/")
+    return WakeWaitersArgs(ended_id=execution_id, value=value)
 
 
 def start_lock_change(member: str) -> UpdateLockArgs | FollowLockArgs:

@@ -12,7 +12,7 @@ from flowfabric.contracts.limits import QUESTIONS_PAGE, QUESTIONS_PAGE_MAX
 from flowfabric.contracts.packed import JSON, unpack
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, RevokeAnswerArgs
 from flowfabric.contracts.runs import FindRunArgs
-from flowfabric.contracts.signals import SendSignalArgs
+from flowfabric.contracts.signals import DeliverSignalResult, SendSignalArgs
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.server.permissions import as_principal
 from flowfabric.server.problems import refused
@@ -125,11 +125,11 @@ async def signal_run_by_key(request: ApiRequest) -> Response:
 
     The ``Idempotency-Key`` header deduplicates the signal.
     """
-    payload, namespace = await _signal_payload(request), request.own_namespace
+    payload, namespace = await signal_payload(request), request.own_namespace
     execution_id = await request.execute(
         FindRunArgs(namespace=namespace, idempotency_key=request.path("key"))
     )
-    return await _send_signal(request, execution_id, payload, namespace)
+    return received(await send_signal(request, execution_id, payload, namespace))
 
 
 @plain_route(
@@ -145,11 +145,11 @@ async def signal_run(request: ApiRequest) -> Response:
 
     The ``Idempotency-Key`` header deduplicates the signal.
     """
-    payload = await _signal_payload(request)
-    return await _send_signal(request, request.path_id("execution_id"), payload, request.namespace)
+    payload = await signal_payload(request)
+    return received(await send_signal(request, request.path_id("execution_id"), payload, request.namespace))
 
 
-async def _signal_payload(request: ApiRequest) -> bytes | None:
+async def signal_payload(request: ApiRequest) -> bytes | None:
     """Return the body, which must be JSON or empty."""
     if request.content_type != JSON:
         raise refused(415, f"send Content-Type: {JSON}")
@@ -159,13 +159,15 @@ async def _signal_payload(request: ApiRequest) -> bytes | None:
     return payload
 
 
-async def _send_signal(
-    request: ApiRequest, execution_id: str, payload: bytes | None, namespace: str | None
-) -> Response:
+async def send_signal(
+    request: ApiRequest, execution_id: str, payload: bytes | None, namespace: str | None, category: str = ""
+) -> DeliverSignalResult:
+    """Send the signal that the path names, in the caller's name."""
     signal = SendSignalArgs(
         execution_id=execution_id,
         signal_id=new_signal_id(),
         signal_name=request.path("name"),
+        signal_category=category,
         source_type="submitter",
         source_identity=request.principal.name,
         payload=payload,
@@ -175,4 +177,4 @@ async def _send_signal(
     # The Idempotency-Key header is deliberately not passed as the command's request id: sending a different
     # body with the same key must be reported as a conflict.
     signal = as_principal(request.principal, signal)
-    return received(await request.engine.execute(signal, namespace=namespace, actor=request.principal.name))
+    return await request.engine.execute(signal, namespace=namespace, actor=request.principal.name)

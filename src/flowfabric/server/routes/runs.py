@@ -115,7 +115,7 @@ async def submit_run(request: ApiRequest) -> Response:
     """Submit a run, and optionally wait for it to end."""
     command = await _creation(request, await request.document(RunDocument))
     # Take a waiting request's permit first, so that nothing is submitted if no such permit is free.
-    _prepare_wait(request)
+    prepare_wait(request)
     outcome = await request.execute(command)
     duplicate = isinstance(outcome, ExecutionDuplicate)
     view = await wait_for_run(request, outcome.execution_id)
@@ -230,7 +230,7 @@ async def wait_for_run(request: ApiRequest, execution_id: str, *, with_input: bo
     the wait. An error response could make the client submit the run again.
     """
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + _prepare_wait(request) / 1_000
+    deadline = loop.time() + prepare_wait(request) / 1_000
     with request.engine.notifier.subscribe(ended_topic(execution_id)) as changes:
         while True:
             view = await request.execute(ReadRunArgs(execution_id=execution_id, with_input=with_input))
@@ -245,7 +245,7 @@ async def wait_for_run(request: ApiRequest, execution_id: str, *, with_input: bo
                 raise
 
 
-def _prepare_wait(request: ApiRequest) -> int:
+def prepare_wait(request: ApiRequest) -> int:
     """Return the ``wait_ms`` query parameter. Unless it is zero, take a permit for a waiting request.
 
     Raises:

@@ -14,14 +14,14 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.merge_patch import patch_document
-from flowfabric.core.roles import Role
+from flowfabric.core.roles import JournalKey, Role
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from flowfabric.task.runtime import Runtime
 
@@ -35,7 +35,7 @@ async def write_notes(runtime: Runtime, notes: dict[str, Any]) -> None:
             await runtime.leased.execute(WriteNotesArgs(**fields, notes=patch))
             runtime.notes.document = patch_document(runtime.notes.document, patch)
 
-    await _write_once(runtime, Role.NOTES, "note", notes, write)
+    await write_once(runtime, _key_for(runtime, "note", notes, notes), Role.NOTES, "note", write)
 
 
 async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
@@ -57,28 +57,34 @@ async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
             runtime.tags.update(tags)
 
     if tags:
-        await _write_once(runtime, Role.TAGS, "set_tags", tags, write)
+        journal_key = _key_for(runtime, "set_tags", map(plain_text, tags), tags)
+        await write_once(runtime, journal_key, Role.TAGS, "set_tags", write)
 
 
-async def _write_once(
+def _key_for(
+    runtime: Runtime, method: str, names: Iterable[str], values: Mapping[str, Any]
+) -> JournalKey | None:
+    if is_inside_step():
+        return None
+    listed = ", ".join(map(repr, sorted(names)))[: NAME_CHARS_MAX // 2]
+    return runtime.journal.next_key(
+        f"{method} {listed}",
+        alike="from threads",
+        fingerprint=digest_of,
+        arguments=values,
+        repetition=Repetition.HARMLESS,
+    )
+
+
+async def write_once(
     runtime: Runtime,
+    journal_key: JournalKey | None,
     role: Role,
     method: str,
-    values: Mapping[str, Any],
     write: Callable[[dict[str, Any]], Awaitable[None]],
 ) -> None:
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
-    journal, journal_key = runtime.journal, None
-    if not is_inside_step():
-        keys = map(plain_text, values) if role is Role.TAGS else values
-        listed = ", ".join(map(repr, sorted(keys)))[: NAME_CHARS_MAX // 2]
-        journal_key = journal.next_key(
-            f"{method} {listed}",
-            alike="from threads",
-            fingerprint=digest_of,
-            arguments=values,
-            repetition=Repetition.HARMLESS,
-        )
+    journal = runtime.journal
     async with (
         journal.unjournalled(method)
         if journal_key is None

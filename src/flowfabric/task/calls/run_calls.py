@@ -279,7 +279,8 @@ class JournalledCalls:
             elif status.may_end_earlier:
                 instants.append(await journal.now() + POLL_MS_MAX)
             wake_at = min(filter(None, instants), default=None)
-            await runtime.waits.until_over(Wait(execution_id=waker, wake_at=wake_at))
+            value = status.value if waker else None
+            await runtime.waits.until_over(Wait(execution_id=waker, value=value, wake_at=wake_at))
             if wake_at is None or journal.now_ms < wake_at:
                 # The wait returned early, so the awaited execution has already ended or is not in this store.
                 silent.add(waker)

@@ -35,7 +35,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.contract import Rule
 from flowfabric.core.roles import INTERRUPTION_NAME, Role
-from flowfabric.core.topics import children_topic, ended_topic, execution_topic
+from flowfabric.core.topics import children_topic, ended_topic, execution_topic, value_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
 from flowfabric.reruns.awaits import Join, State
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.replies import AwaitedValue
     from flowfabric.core.roles import JournalKey
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.journal import Journal
@@ -86,6 +87,7 @@ class Wait:
         headroom: the budget headroom to wait for.
         must_stay: a function that returns whether the handler must keep its worker during the wait.
         execution_id: an execution, other than a child, whose end to wait for.
+        value: a reply or a note of that execution that ends the wait too.
         command: a command with which to release the lease, once the handler can leave its worker.
         reason: the suspension reason shown to operators.
         may_end_early: whether the caller checks the condition after the wait, and waits again if needed.
@@ -102,6 +104,7 @@ class Wait:
         headroom: HeadroomWait | None = None,
         must_stay: Callable[[], bool] | None = None,
         execution_id: str | None = None,
+        value: AwaitedValue | None = None,
         command: SuspendExecutionArgs | DelayExecutionArgs | None = None,
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
         may_end_early: bool = False,
@@ -113,7 +116,7 @@ class Wait:
         self.group = group
         self.headroom = headroom
         self.must_stay = must_stay
-        self.execution_id = execution_id
+        self.execution_id, self.value = execution_id, value
         self.queued: QueuedWait | None = None
         """A compact form of this signal wait, which does not open the wait's waitpoint yet.
 
@@ -394,6 +397,7 @@ class Waits:
             executions=tuple({wait.execution_id: None for wait in waits if wait.execution_id})[
                 :AWAITED_EXECUTIONS_MAX
             ],
+            values=tuple({wait.value: None for wait in waits if wait.value})[:AWAITED_EXECUTIONS_MAX],
             wake_at=wake_at,
             reason_code=waits[0].reason,
             keep_lease=keep_lease,
@@ -413,8 +417,12 @@ class Waits:
             ended: list[tuple[Wait, JournalEntry | None]] = [
                 (by_key[entry.name, entry.ordinal], self._journal.keep(entry)) for entry in outcome.entries
             ]
-        over = {*outcome.child_groups, *outcome.headroom, *outcome.executions}
-        ended += [(wait, None) for wait in waits if over & {wait.group, wait.headroom, wait.execution_id}]
+        over = {*outcome.child_groups, *outcome.headroom, *outcome.executions, *outcome.values}
+        ended += [
+            (wait, None)
+            for wait in waits
+            if over & {wait.group, wait.headroom, wait.execution_id, wait.value}
+        ]
         due = [wait for wait, queued_wait in queued.items() if queued_wait.waitpoint_id in outcome.due][
             :BRANCH_WAITS_MAX
         ]
@@ -556,6 +564,8 @@ class Waits:
 def _topics_of(waits: Iterable[Wait], execution_id: str) -> Iterator[str]:
     """Yield the topics of the waits that can end without a change to the handler's own execution."""
     for wait in waits:
+        if wait.value:
+            yield value_topic(wait.value.execution_id, wait.value.signal_id)
         if wait.execution_id:
             yield ended_topic(wait.execution_id)
         elif wait.group is not None:

@@ -14,6 +14,7 @@ from flowfabric.contracts.ids import FenceWrites
 from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.questions import RequestApprovalArgs
+from flowfabric.contracts.replies import WriteReplyArgs
 from flowfabric.contracts.rollback import ClaimCompensationArgs, FixResultArgs
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs, SuspendExecutionArgs
@@ -41,6 +42,7 @@ NUMBERED: Final = frozenset(
         SuspendBranchesArgs,
         SuspendExecutionArgs,
         WriteNotesArgs,
+        WriteReplyArgs,
         WriteTagsArgs,
     }
 )

@@ -31,6 +31,7 @@ NEVER_HERE: Final = {
     "invalid_secret": "only a corrupt keyring has a key without a secret",
     "lease_expired": "an expired lease stays valid until another worker acquires a newer lease",
     "limit_exceeded": "a test case never has enough open waitpoints to reach the limit",
+    "request_declined": "raised by the caller that reads the reply, not by a command",
     "transaction_outdated": "raised by the application's own transaction, not by a command",
     "unavailable": "raised only by a stopped engine",
     "waitpoint_not_token_bound": "only a waitpoint created by another program has no token",

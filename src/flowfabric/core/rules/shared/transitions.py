@@ -275,7 +275,7 @@ def keep_shared_effects(work: Work, completed: Execution) -> None:
 def clear_wake_conditions(execution: Execution) -> None:
     """Clear the execution's wake-up conditions, because its handler has resumed or ended."""
     execution.awaited_signals = execution.awaited_groups = execution.awaited_headroom = ()
-    execution.awaited_executions = ()
+    execution.awaited_executions = execution.awaited_values = ()
 
 
 def mark_transition(work: Work, execution: Execution) -> None:

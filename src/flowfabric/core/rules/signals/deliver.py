@@ -24,6 +24,7 @@ from flowfabric.contracts.limits import (
     SIGNAL_STREAM_LENGTH,
     SIGNALS_PER_EXECUTION_MAX,
 )
+from flowfabric.contracts.replies import REQUEST_CATEGORY
 from flowfabric.contracts.signals import (
     LINK_SOURCE,
     BufferSignalArgs,
@@ -68,6 +69,7 @@ from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.mailbox import MAILBOX, mailbox_identity, open_mailbox, waitpoint_for
 from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.shared.replies import open_request
 from flowfabric.core.rules.shared.transitions import publish
 from flowfabric.core.rules.signals.approvals import (
     count_vote,
@@ -204,7 +206,7 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
 
     Raises:
         ExecutionNotFound: the execution does not exist in the caller's namespace.
-        ExecutionNotActive: the execution has ended.
+        ExecutionNotActive: the execution has ended. A request gets ``RequestUnanswered`` instead.
         IdempotencyConflict: the idempotency key was used for a different signal.
         InvalidInput: several waitpoints match equally well, the handler declares signals and this name is
             neither declared nor awaited, or the payload does not match its schema.
@@ -224,7 +226,10 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     if earlier is not None:
         return SignalDuplicate(existing_signal_id=earlier)
     if is_terminal(execution):
-        raise not_active(execution)
+        is_request = args.signal_category == REQUEST_CATEGORY
+        raise (
+            errors.RequestUnanswered(execution_id=args.execution_id) if is_request else not_active(execution)
+        )
     name, schemas = args.signal_name, _declared_signals(work, execution, args)
     if args.declared_only and name not in (schemas or ()):
         raise errors.Unauthorized(
@@ -442,6 +447,8 @@ def _accept(
     else:
         effect = _evaluate_or_buffer(work, execution, waitpoint, _as_buffered(sequence, incoming))
     record_signal(work, execution, waitpoint, incoming, sequence=sequence, effect=effect)
+    if incoming.signal_category == REQUEST_CATEGORY:
+        open_request(work, execution, incoming.signal_id)
     received_id = incoming.signal_id.encode()
     remember(
         work,

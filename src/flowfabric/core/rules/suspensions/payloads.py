@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from flowfabric import errors
+from flowfabric.contracts.replies import REQUEST_CATEGORY, ReplyState, ReplyView
 from flowfabric.core.events import Family
 from flowfabric.core.payload_schemas import payload_misfit
 from flowfabric.core.records import Dedup, Signal
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
+from flowfabric.core.rules.shared.replies import answer_request
 from flowfabric.core.rules.shared.transitions import publish
 
 if TYPE_CHECKING:
@@ -57,7 +61,12 @@ def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> 
     """Set aside a signal that was accepted but cannot be used, and publish an event with the reason.
 
     The signal's idempotency key is freed, so that the sender can send a corrected signal with the same key.
+    A request is declined.
     """
+    if signal.signal_category == REQUEST_CATEGORY:
+        text = msgspec.json.encode(f"its payload is invalid: {reason}")
+        answer = ReplyView(state=ReplyState.DECLINED, payload=text, payload_encoding="json")
+        answer_request(work, execution, signal.signal_id, answer)
     holders = (
         mailbox_identity(execution.execution_id, execution.journal_generation),
         f"{execution.execution_id}/{signal.waitpoint_id}",

@@ -80,6 +80,11 @@ def _plain_caption(story: Story, node: Node) -> Caption:
                 return _answered(own, entry, name)
             if role_of(entry) is Role.SLEEP:
                 return _sleep(story, item, entry, name)
+            if role_of(entry) is Role.REPLY:
+                method, _, request = name.partition(" ")
+                return Caption(
+                    prefix="Reply to" if method == "reply" else "Declined", step=request.rpartition(" ")[0]
+                )
     return _step(story, node, name)
 
 
