@@ -695,6 +695,8 @@ def test_every_index_names_the_record_that_owns_a_row():
         indexes.RETENTION_RECHECK: "flow_progress/member",
         indexes.DUE_HEADROOM: "budget/member",
         indexes.DEFERRED_LOCKS: "execution/order ticket id",
+        indexes.DUE_ROUND: "reply/member",
+        indexes.ROUND_RECORDS: "signal/member",
         indexes.DUE_LOCK: "lock ticket id",
         indexes.DUE_LOCK_CHECK: "lock ticket id",
     }

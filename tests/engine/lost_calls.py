@@ -63,9 +63,9 @@ async def created(caller, **fields):
     return (await caller.ask(creation)).execution_id
 
 
-async def claimed(caller, execution_id):
+async def claimed(caller, execution_id, **fields):
     """Claim what may be claimed."""
-    return (await caller.ask(caller.bed.claiming(execution_id))).work
+    return (await caller.ask(caller.bed.claiming(execution_id, **fields))).work
 
 
 async def started(caller, **fields):

@@ -11,6 +11,7 @@ from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
     ChangePriorityArgs,
+    CompleteExecutionArgs,
     DelayExecutionArgs,
     MoveToWaitingChildrenArgs,
     ReplayExecutionArgs,
@@ -59,6 +60,7 @@ from flowfabric.contracts.questions import (
 )
 from flowfabric.contracts.replies import REQUEST_CATEGORY, AwaitedValue, WriteReplyArgs
 from flowfabric.contracts.rollback import BeginRollbackArgs, FixResultArgs
+from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs, SendSignalArgs
 from flowfabric.contracts.streams import BestEffortMode, SummaryMode, TailFramesArgs
 from flowfabric.contracts.suspensions import (
@@ -470,7 +472,17 @@ async def replying_to_a_waiting_handler(caller):
     await caller.ask(SuspendBranchesArgs(**held(asker), suspension_id=caller.bed.new_id(), **awaited))
     await caller.ask(WriteReplyArgs(**held(asked) | request, payload=b"1", journal_name="reply"))
     await caller.pass_time(0)
-    await completed(caller, await claimed(caller, asker.execution_id))
+    await completed(caller, await claimed(caller, asker.execution_id, journal_formats=None))
+
+
+async def restarting(caller):
+    claim = await started(caller)
+    for _ in range(2):
+        await caller.ask(RecordStepArgs(**held(claim), name="step", ordinal=0, value=b"1"))
+        await caller.ask(CompleteExecutionArgs(**held(claim), next_round=NextRound(input_payload=b"2")))
+        await caller.pass_time(2_000)
+        claim = await claimed(caller, claim.execution_id, journal_formats=None)
+    await completed(caller, claim)
 
 
 async def rolling_back(caller):
@@ -548,6 +560,7 @@ SCENARIOS = [
     recording_steps,
     replacing_a_failed_try,
     replying_to_a_waiting_handler,
+    restarting,
     rolling_back,
     cleaning_up_after_success,
     labelling_side_by_side,

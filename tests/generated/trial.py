@@ -166,11 +166,15 @@ class Trial:
         @ff.handler
         async def desk(task: Task, at: str) -> None:
             await task.note(at=at)
-            while True:
-                got = await task.wait_for_signal("echo")
-                await task.reply(got, got.payload)
+            got = await task.wait_for_signal("echo")
+            await task.reply(got, got.payload)
+            return await task.restart(at)
 
-        async def handler(task: Task) -> None:
+        restarts = len(program.source) % 2  # Half of the programs are the second round of their run.
+
+        async def handler(task: Task, has_restarted: bool = False) -> None:
+            if restarts and not has_restarted:
+                return await task.restart(True)
             with self.running(task) as names:
                 await names["main"](".")
                 names["build_on"](".")
@@ -178,8 +182,11 @@ class Trial:
             if program.is_rolled_back:
                 await task.on_rollback("undo", self.undone.append, True)
             await task.wait_for_signal("end")
+            return None
 
-        def plain(task: SyncTask) -> None:
+        def plain(task: SyncTask, has_restarted: bool = False) -> None:
+            if restarts and not has_restarted:
+                return task.restart(True)
             with self.running(task) as names:
                 names["main"](".")
                 names["build_on"](".")
@@ -187,6 +194,7 @@ class Trial:
             if program.is_rolled_back:
                 task.on_rollback("undo", self.undone.append, True)
             task.wait_for_signal("end")
+            return None
 
         retries = int(program.disturbance == "retry")
         # The programs wait inside `with` and `try`/`finally`, so they stay in memory only if they opt in.

@@ -98,8 +98,32 @@ async def test_a_replay_restarts_each_child_at_the_same_cost():
     assert growth(await costs_of_replay(SHORT), await costs_of_replay(SHORT * FACTOR), FACTOR) == {}
 
 
+async def costs_after_restarts(length):
+    ff = FlowFabric("memory://")
+    ff.handler(echo)
+
+    @ff.handler(lock="loop")
+    async def loop(task: Task, number: int) -> None:
+        await task.reply(await task.wait_for_signal("say"), await task.call("echo", number))
+        await task.set_state(number)
+        return await task.restart(number + 1)
+
+    async with TickingSimulation(ff) as sim:
+        run = await ff.submit(loop, 0)
+        with counting() as costs:
+            for number in range(length):
+                assert await run.ask("say", idempotency_key=str(number)) == number
+                await sim.advance(5)
+    return costs
+
+
+@pytest.mark.slow
+async def test_a_restart_costs_no_more_after_many_restarts():
+    assert growth(await costs_after_restarts(SHORT), await costs_after_restarts(SHORT * FACTOR), FACTOR) == {}
+
+
 def test_every_method_of_task_has_a_round():
     methods = {name for name, _ in inspect.getmembers(Task, inspect.isfunction) if not name.startswith("_")}
-    sources = "".join(map(inspect.getsource, ROUNDS.values()))
+    sources = "".join(map(inspect.getsource, [*ROUNDS.values(), costs_after_restarts]))
     assert "step" in methods
     assert {name for name in methods if f"task.{name}(" not in sources} == set()

@@ -398,6 +398,12 @@ async def submit_and_ask(task, world):
 
 
 @feature
+async def submit_restarting(task, world):
+    run = await world.ff.submit("conversation", world.job("converse"))
+    return [await run.ask("word", CLASSIFIED), await run.ask("word", "bye"), await run.result()]
+
+
+@feature
 async def submit_and_cancel(task, world):
     run = await world.ff.submit("independent", world.job("export", YEAR))
     await task.sleep(HOUR)

@@ -92,6 +92,15 @@ async def serve(task, world, job):
         await task.reply(got, [got.payload, await task.step("serve", world.effect, job["name"])])
 
 
+async def converse(task, world, job):
+    """Answers one request in each of two rounds."""
+    with suppress(SignalTimeout):
+        got = await task.wait_for_signal("word", timeout=YEAR)
+        await task.on_end("close", int)
+        await task.reply(got, heard := [*job.get("heard", ()), got.payload])
+        return heard if heard[1:] else await task.restart(job | {"heard": heard})
+
+
 @contextmanager
 def deployment(trial, version=1, fits=True):
     """An app with all handlers, in the style of the trial."""
@@ -136,6 +145,7 @@ def deployment(trial, version=1, fits=True):
     register("independent", work)
     register("listener", listen)
     register("server", serve)
+    register("conversation", converse)
 
     @ff.handler
     async def hook(task: Task, failure: Failure[dict]) -> None:

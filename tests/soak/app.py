@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors
+from flowfabric.contracts import NextRound
 from flowfabric.core.records import EscrowShare, kind_of
 from flowfabric.engine.engine import Engine
 from flowfabric.testing.shares import ForcedEscrow
@@ -172,7 +173,8 @@ def _running(function, arguments):
     record(task, "ran", case=job.case, part=part, kind=task.kind, lease=task.fence[0])
 
     def finish(result):
-        record(task, "finished", result=result)
+        if not isinstance(result, NextRound):
+            record(task, "finished", result=result)
         return result
 
     with _reporting_errors(task):

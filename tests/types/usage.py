@@ -240,3 +240,16 @@ async def use_contracts(spent: Amount) -> None:
     assert_type(flow_partition("a flow") % FLOW_PARTITIONS, int)
     assert_type(await ff.engine.execute(GetBudgetStatusArgs(budget_id="b")), BudgetStatus)
     GetBudgetStatusArgs(budget_name="b")  # type: ignore[call-arg]
+
+
+async def use_requests_and_restarts(task: Task, run: Run[int]) -> int:
+    """A restart fits any result type."""
+    assert_type(await run.ask("add", reply_type=Document), Document)
+    assert_type(await run.wait_for_note("link", note_type=str), str)
+    await task.on_end("release", len, 1)  # type: ignore[arg-type]
+    return await task.restart(Document())
+
+
+def use_blocking_restart(task: SyncTask) -> None:
+    """It also fits a handler without a result."""
+    return task.restart()

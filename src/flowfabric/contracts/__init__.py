@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.replies import *
     from flowfabric.contracts.retention import *
     from flowfabric.contracts.rollback import *
+    from flowfabric.contracts.rounds import *
     from flowfabric.contracts.runs import *
     from flowfabric.contracts.schedules import *
     from flowfabric.contracts.signals import *

@@ -42,6 +42,7 @@ from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAG
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
+from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.states import LifecyclePhase, PublicState
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
@@ -213,6 +214,8 @@ class CompleteExecutionArgs(Command[CompleteExecutionResult]):
     state_encoding: OptionalName | None = None
     state_set_after: Amount = 0
     """The digest of the last call with a new name before the handler first set the state, or 0."""
+    next_round: NextRound | None = None
+    """If set, the execution restarts instead of completing."""
 
 
 class RetryScheduled(Outcome, tag="RetryScheduled"):

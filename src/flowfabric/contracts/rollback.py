@@ -16,6 +16,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
 )
 from flowfabric.contracts.journal import Ordinal
+from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.states import TerminalOutcome
 
 
@@ -67,6 +68,7 @@ class FixResultArgs(Command[RollbackInfo]):
     state_payload: ResultPayload | None = None
     state_encoding: OptionalName | None = None
     state_set_after: Amount = 0
+    next_round: NextRound | None = None
 
 
 class RollbackBegun(Outcome, tag="Begun"):

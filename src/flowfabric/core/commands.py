@@ -278,6 +278,21 @@ class DeliverMessageArgs(Command[Settled]):
     """The keys that an open transaction has locked. A cancellation postpones the children among them."""
 
 
+class SweepRoundsArgs(Command[Settled]):
+    """Delete the records of the rounds before an execution's latest restart."""
+
+    execution_id: ExecutionId
+
+
+class ForgetRoundRecordsArgs(Command[Settled]):
+    """Delete some records of earlier rounds. This is one step of ``SweepRoundsArgs``."""
+
+    execution_id: ExecutionId
+    keys: tuple[str, ...] = ()
+    swept: tuple[int, int] | None = None
+    """In the last step, the journal's number and the attempt's index up to which all is deleted."""
+
+
 class FlagAwaitedArgs(Command[Settled]):
     """Mark an execution as awaited, before another execution starts waiting for it to end."""
 

@@ -30,6 +30,7 @@ from flowfabric.core.records import (
     Budget,
     BudgetLedger,
     Bulk,
+    ChildGroup,
     Dedup,
     Execution,
     Flow,
@@ -48,7 +49,9 @@ from flowfabric.core.records import (
     QuotaPolicy,
     Record,
     Reply,
+    RoundRecord,
     Schedule,
+    Signal,
     StreamMeta,
     Suspension,
     Tally,
@@ -171,6 +174,9 @@ DUE_EXECUTION: Final = "due_execution"
 DUE_SUSPENSION: Final = "due_suspension"
 DUE_WAITPOINT: Final = "due_waitpoint"
 DUE_KEY_RESERVATION: Final = "due_reservation"
+ROUND_RECORDS: Final = "round_records"
+"""The keys of an execution's records, by the last round that needs them. The first round is left out."""
+DUE_ROUND: Final = "due_round"
 DUE_DEDUP: Final = "due_dedup"
 DUE_LIVE_FRAMES: Final = "due_live_frames"
 DUE_MESSAGE: Final = "due_message"
@@ -260,6 +266,8 @@ NAMES: Final = PRIMARY | {
     DUE_SUSPENSION,
     DUE_WAITPOINT,
     DUE_KEY_RESERVATION,
+    ROUND_RECORDS,
+    DUE_ROUND,
     DUE_DEDUP,
     DUE_LIVE_FRAMES,
     DUE_MESSAGE,
@@ -474,8 +482,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
     has_tags = execution.tags or execution.overlap is not None
     if has_tags or execution.reason_id or execution.retry_count or execution.idempotency_key:
         rows |= _search_rows(execution)
-    if execution.awaited_headroom or execution.retained_executions:
-        rows |= _awaiting_rows(execution)
+    if execution.awaited_headroom or execution.retained_executions or execution.round:
+        rows |= _awaiting_rows(execution) | _sweep_rows(execution)
     if phase is LifecyclePhase.TERMINAL:
         scope = lane + SEPARATOR + PUBLIC_OF_OUTCOME[execution.outcome]
         rows.add((TERMINAL, scope, execution.completed_at or 0, member))
@@ -599,7 +607,7 @@ def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
 
 def _suspension_rows(suspension: Suspension) -> set[IndexRow]:
     if suspension.closed_at is not None:
-        return set()
+        return _round_rows(suspension)
     member = suspension.execution_id
     lane = index_scope(suspension.namespace, suspension.lane_id)
     rows: set[IndexRow] = {(SUSPENDED, lane, suspension.timeout_at or FOREVER, member)}
@@ -619,7 +627,7 @@ def _waitpoint_rows(waitpoint: Waitpoint) -> set[IndexRow]:
         rows |= {
             (ASKED, index_scope(question.namespace, person), order, waitpoint.identity) for person in people
         }
-    return rows
+    return rows | _round_rows(waitpoint)
 
 
 def question_order(question: Question) -> int:
@@ -636,6 +644,19 @@ def _key_reservation_rows(reservation: KeyReservation) -> set[IndexRow]:
     return {
         (DUE_KEY_RESERVATION, "confirmed" if reservation.confirmed else "open", due, reservation.identity)
     }
+
+
+def _sweep_rows(execution: Execution) -> set[IndexRow]:
+    sweep_at = None if execution.round is None else execution.round.sweep_at
+    return set() if sweep_at is None else {(DUE_ROUND, "", sweep_at, execution.key)}
+
+
+def _round_rows(record: RoundRecord) -> set[IndexRow]:
+    if record.forget_at is not None:
+        return {(DUE_ROUND, "", record.forget_at, record.key)}
+    if not record.last_round:
+        return set()
+    return {(ROUND_RECORDS, record.identity.partition("/")[0], record.last_round, record.key)}
 
 
 def _dedup_rows(dedup: Dedup) -> set[IndexRow]:
@@ -796,7 +817,9 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     Dedup: _dedup_rows,
     JournalRecord: _journal_rows,
     Notes: _value_rows,
-    Reply: _value_rows,
+    Reply: lambda reply: _value_rows(reply) | _round_rows(reply),
+    Signal: _round_rows,
+    ChildGroup: _round_rows,
     StreamMeta: _stream_rows,
     Message: _message_rows,
     Flow: _flow_rows,

@@ -288,7 +288,10 @@ def _attempts_without_gaps(records: ExecutionRecords) -> Iterator[str]:
     if latest != execution.attempt_count - 1:
         yield f"the latest attempt has index {latest}, but the attempt count is {execution.attempt_count}"
     indices = [past.attempt.attempt_index for past in records.past_attempts]
-    if sorted(indices) != list(range(execution.attempt_count - 1)):
+    first = execution.first_attempt
+    if sorted(index for index in indices if index >= first) != list(
+        range(first, execution.attempt_count - 1)
+    ):
         yield f"the past attempts are {sorted(indices)}, but the attempt count is {execution.attempt_count}"
     for past in records.past_attempts:
         if past.attempt.ended_at is None:
@@ -296,8 +299,8 @@ def _attempts_without_gaps(records: ExecutionRecords) -> Iterator[str]:
     if attempt is None:
         return
     # The first attempt can be a replay, if the execution ended before it was ever claimed.
-    first = latest == 0 and attempt.generation == 0
-    if (attempt.attempt_type == INITIAL) is not first:
+    is_first = latest == 0 and attempt.generation == 0
+    if (attempt.attempt_type == INITIAL) is not is_first:
         yield f"attempt {latest} has the wrong type: {attempt.attempt_type}"
 
 
@@ -401,9 +404,9 @@ def _resume_has_a_cause(records: ExecutionRecords) -> Iterator[str]:
 
 
 def _signals_without_gaps(records: ExecutionRecords) -> Iterator[str]:
-    expected = frozenset(range(1, records.execution.signal_count + 1))
-    if records.signal_sequences != expected:
-        wrong = records.signal_sequences ^ expected
+    earlier = 0 if records.execution.round is None else records.execution.round.earlier_signals
+    expected = frozenset(range(earlier + 1, records.execution.signal_count + 1))
+    if wrong := {one for one in records.signal_sequences if not 0 < one <= earlier} ^ expected:
         yield (
             f"the signal count is {records.execution.signal_count}, but these signals are missing or "
             f"unexpected: {sorted(wrong)[:10]}"
@@ -869,14 +872,22 @@ def owner_key(row: IndexRow) -> Key:
         return key_for(Notes, owner) if value == NOTES else key_for(Reply, member)
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
-    if index in (indexes.DUE_HEADROOM, indexes.DUE_DELETION, indexes.RETENTION_RECHECK):
-        # These indexes store full record keys, because each lists two kinds of records.
+    if index in _OF_KEYS:
         return member
     return key_for(_OWNERS.get(index, Execution), member)
 
 
 SUSPENSION_INDEXES: Final = frozenset({indexes.SUSPENDED, indexes.DUE_SUSPENSION})
 """The indexes whose rows contain an execution id but are derived from that execution's open suspension."""
+
+_OF_KEYS: Final = (
+    indexes.DUE_HEADROOM,
+    indexes.DUE_DELETION,
+    indexes.RETENTION_RECHECK,
+    indexes.ROUND_RECORDS,
+    indexes.DUE_ROUND,
+)
+"""The indexes that store full record keys, because each lists several kinds of records."""
 
 _OWNERS: Final[dict[str, type[Record]]] = {
     indexes.DUE_WAITPOINT: Waitpoint,

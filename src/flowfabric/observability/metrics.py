@@ -300,7 +300,7 @@ class Metrics:
                     )
                     if len(self._claims) > CLAIMS_MAX:
                         self._claims.popitem(last=False)
-            case CompleteExecutionArgs():
+            case CompleteExecutionArgs(next_round=None):
                 if claim := self._ended(command.execution_id, "ok"):
                     running_s = self._clock() - claim.claimed_at
                     self._series("ff_claim_to_complete_seconds", claim.lane).observe(running_s)

@@ -103,6 +103,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "read_budget_history",
         "read_budget_usage_and_limits",
         "read_child_group",
+        "require_ended_children",
         "read_cost",
         "read_current_attempt_index",
         "read_exec_core_fields",

@@ -161,7 +161,7 @@ class MemoryStore:
             return page if upto is None else [row for row in page if row[0] >= upto]
         start = 0 if after is None else bisect_right(rows, after)
         page = rows[start : start + limit]
-        return page if upto is None else [row for row in page if row[0] <= upto]
+        return page if upto is None else page[: bisect_left(page, (upto + 1, ""))]
 
     async def read_snapshot(self, indexes: Iterable[str], prefix: str, *, limit: int) -> list[IndexRow]:
         """Return rows of several indexes from one snapshot; see ``Store``."""

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.contracts.rounds import NextRound
+    from flowfabric.handlers import Handler
     from flowfabric.handlers.failures import Ending
     from flowfabric.reruns.branches import BranchingRun
     from flowfabric.task.journal.deployment import Deployment
@@ -94,12 +96,15 @@ class Runtime:
         has_varying_result: whether an integration has returned a value that differs in a re-run.
         last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
         ending: the value of ``task.ending``.
+        next_round: the value of ``task.restart``, which the handler has to return.
         arguments: the handler's decoded input, by parameter.
         dependencies: the values of its dependencies, by parameter.
     """
 
     has_read_lease = has_varying_result = False
     ending: Ending | None = None
+    handler: Handler[..., Any] | None = None
+    next_round: NextRound | None = None
     last_outcome_at: int | None = None
     arguments: Mapping[str, Any] = MappingProxyType({})
     dependencies: Mapping[str, Any] = MappingProxyType({})
@@ -214,6 +219,11 @@ class Runtime:
         return set()
 
     @Part
+    def listeners(self) -> dict[asyncio.Task[Any], None]:
+        """The asyncio tasks that are waiting for signals, in order."""
+        return {}
+
+    @Part
     def integrations(self) -> dict[type, Any]:
         """The objects that integrations keep for the length of the run, by their classes."""
         return {}
@@ -273,7 +283,7 @@ class Runtime:
             if wake_at > self.journal.now_ms:
                 await self.waits.until_over(Wait(wake_at=wake_at))
 
-    async def restart(self) -> None:
+    async def rerun(self) -> None:
         """Release the lease and end this run. The execution is resumed at once, in the same attempt."""
         delay = DelayExecutionArgs(**self.journal.work, delay_until=0, source=LEASE_HOLDER)
         await self.waits.until_over(Wait(command=delay))

@@ -476,6 +476,10 @@ class SyncTask(Claimed):
         """Decline a request; see ``Task.decline``."""
         self._runtime.block_on(self._task.decline(request, reason))
 
+    def restart(self, value: Any = None, /) -> T:  # type: ignore[type-var]
+        """Start the run again: ``return task.restart(value)``; see ``Task.restart``."""
+        return self._runtime.block_on(self._task.restart(value))
+
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
         """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""
         return self._runtime.call_from_thread(

@@ -10,7 +10,7 @@ import copy
 import functools
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypeVar, Unpack, cast, overload
 
 from flowfabric.client.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.client.links import make_link
@@ -39,6 +39,7 @@ from flowfabric.task.calls import (
     readings,
     replies,
     reports,
+    restarts,
     rollback,
     signal_waits,
     sleeps,
@@ -620,6 +621,21 @@ class Task(Claimed):
     async def decline(self, request: ReceivedSignal, reason: str) -> None:
         """Answer a request as ``reply`` does, so that its caller gets ``RequestDeclined`` with the reason."""
         await replies.answer(self._runtime, request, reason, is_declined=True)
+
+    async def restart(self, value: Any = None, /) -> T:
+        """Start the run again with a new input and an empty journal: ``return await task.restart(value)``.
+
+        To everyone outside, it stays the same open run. The restart happens when the handler returns this
+        call's value. Other branches that are waiting for signals are cancelled, and leave them unread.
+
+        Args:
+            value: the input, as for ``submit``. Use ``handler.bind(...)`` for several arguments.
+
+        Raises:
+            InvalidInput: the call is inside a step or a branch, an attached child is open, or the input does
+                not fit or gives another lock or quota key.
+        """
+        return cast("T", await restarts.restart(self._runtime, value))
 
     async def wait_for_approval(
         self,

@@ -46,7 +46,7 @@ class FinalReruns:
 
     def __init__(self, handlers: Mapping[str, Handler[..., Any]], outage: Outage) -> None:
         self._handlers, self._outage = handlers, outage
-        self._verdicts: dict[tuple[str, int, bool], HeldBack] = {}
+        self._verdicts: dict[tuple[str, int, int, bool], HeldBack] = {}
 
     @property
     def held_back(self) -> list[str]:
@@ -61,7 +61,8 @@ class FinalReruns:
         handler = self._handlers.get(claim.execution_kind)
         if handler is None or handler.strict is False or claim.is_strictness_waived or not handler.takes_task:
             return await run()
-        key = claim.execution_id, claim.replay_count, claim.rollback is None or claim.has_fixed_result
+        is_forward = claim.rollback is None or claim.has_fixed_result
+        key = claim.execution_id, claim.replay_count, claim.generation, is_forward
         outcome = self._verdicts.get(key) or await run()
         if isinstance(outcome, (CompleteExecutionArgs, Failed)) and claim.rollback is None:
             outcome = await self._rerun(worker, handler, leased, slot, outcome) or outcome

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
-from flowfabric.contracts.limits import RESULT_BYTES_MAX
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
+from flowfabric.contracts.rounds import NextRound
 from flowfabric.core.contract import Rule, type_misfit
 from flowfabric.core.input_bindings import Input, current_binding
 from flowfabric.handlers.exceptions import Fatal
@@ -28,6 +29,7 @@ from flowfabric.reruns.threads import HandlerThread, run_in_thread
 from flowfabric.reruns.unwinding import AWAITED_S, end_tasks, unwinding_of
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
+from flowfabric.task.calls.restarts import NOT_RETURNED
 from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
@@ -246,7 +248,7 @@ class Invocation:
             if handler.takes_task:
                 if self.leased.has_codecs and self.leased.hides_values:
                     await self.leased.load_fingerprint_key()
-                runtime.arguments, runtime.dependencies = kept, self._provided
+                runtime.handler, runtime.arguments, runtime.dependencies = handler, kept, self._provided
                 if not is_new:
                     runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
                 arguments.insert(0, task if handler.is_async else SyncTask(task))
@@ -259,6 +261,8 @@ class Invocation:
                 value = await call_in_process(runtime, (handler.kind, 0), function, None, is_step=False)
             else:
                 value = await self._invoke(arguments, named)
+            if runtime.next_round is not None and value is not runtime.next_round:
+                raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
         except BaseException as error:
             await self._end_steps(runtime, error)
             raise
@@ -335,10 +339,16 @@ class Invocation:
                 claim.execution_id,
                 self._unreached_steps,
             )
+        following = None
         if data is not None:
             if leased.has_codecs:
                 data, encoding = await leased.encode(data, encoding)
-            require_size(data, RESULT_BYTES_MAX, "the result")
+            if type(value) is NextRound:
+                require_size(data, PAYLOAD_BYTES_MAX, "the input")
+                following = replace(value, input_payload=data, payload_encoding=encoding)
+                data = encoding = None
+            else:
+                require_size(data, RESULT_BYTES_MAX, "the result")
         completed = CompleteExecutionArgs(
             execution_id=claim.execution_id,
             fence=claim.fence,
@@ -347,6 +357,7 @@ class Invocation:
             result_encoding=encoding,
             unreached_steps=self._unreached_steps,
             source=LEASE_HOLDER,
+            next_round=following,
         )
         if self._new_state is None:
             return completed
@@ -398,7 +409,9 @@ def arguments_of(handler: Handler[..., Any], claim: ClaimedWork, *, has_begun: b
 
 
 def encoded_result(claim: ClaimedWork, result: Any, expected: Any) -> tuple[bytes, str]:
-    """Encode a result. One that does not match the return annotation is still stored, if it can be."""
+    """Encode a result, or return a restart's input. A result that misfits its annotation is still stored."""
+    if type(result) is NextRound:
+        return result.input_payload, result.payload_encoding or "json"
     try:
         return encode_result(result, expected, claim.execution_id)
     except (Undecodable, Unencodable) as error:

@@ -9,6 +9,7 @@ from flowfabric import errors
 from flowfabric.contracts.base import Command
 from flowfabric.contracts.executions import (
     CancelExecutionArgs,
+    CompleteExecutionArgs,
     HoldBackExecutionArgs,
     ReplayExecutionArgs,
 )
@@ -30,6 +31,7 @@ from flowfabric.contracts.leases import (
 )
 from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
 from flowfabric.contracts.replies import WriteReplyArgs
+from flowfabric.contracts.rounds import NextRound
 from flowfabric.core.indexes import eligible_scope
 from flowfabric.engine.operations import leases
 from flowfabric.stores.memory import MemoryStore
@@ -373,6 +375,15 @@ async def with_step_limits(bed, claim):
 async def with_reply(bed, claim):
     await bed.execute(WriteReplyArgs(**fenced(claim), signal_id=bed.new_id(), journal_name="reply"))
     await resumed(bed, claim)
+
+
+async def test_a_round_after_a_restart_needs_a_newer_worker(bed):
+    claim = await begin(bed, FORMAT_4)
+    await bed.execute(
+        CompleteExecutionArgs(**fenced(claim), next_round=NextRound(input_payload=b"1", version=1))
+    )
+    assert not await claims(bed, FORMAT_4)
+    assert [claim.journal_format for claim in await claims(bed, CURRENT)] == [5]
 
 
 @pytest.mark.parametrize("use", [with_on_end, with_reply, with_step_limits])

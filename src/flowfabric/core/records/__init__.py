@@ -24,6 +24,7 @@ from flowfabric.core.records.outbox import *
 from flowfabric.core.records.overrides import *
 from flowfabric.core.records.quotas import *
 from flowfabric.core.records.retention import *
+from flowfabric.core.records.rounds import *
 from flowfabric.core.records.schedules import *
 from flowfabric.core.records.shares import *
 from flowfabric.core.records.streams import *

@@ -69,7 +69,8 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     """
 
     def __init_subclass__(cls) -> None:
-        RECORD_TYPES.setdefault(cls.KIND, cls)
+        if hasattr(cls, "KIND"):
+            RECORD_TYPES.setdefault(cls.KIND, cls)
 
     @property
     def key(self) -> Key:

@@ -7,13 +7,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from flowfabric.core.records.base import Record
+from flowfabric.core.records.rounds import RoundRecord
 from flowfabric.core.records.shares import Sharing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class ChildGroup(Record):
+class ChildGroup(RoundRecord):
     """The children submitted by one call in a handler, and which of them have ended."""
 
     KIND = "child_group"

@@ -13,6 +13,7 @@ from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.replies import AwaitedValue
+from flowfabric.contracts.rounds import NextRound
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import (
     AttemptLifecycle,
@@ -25,6 +26,7 @@ from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
 from flowfabric.core.records.locks import LockUse, OverlapUse, StoppingHandler, lock_identity
 from flowfabric.core.records.retention import RetentionHold
+from flowfabric.core.records.rounds import PendingRestart, Round
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 
@@ -236,6 +238,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     failure_step: str = ""
     first_child: int = 0
     """After a success, the number of the first child that an ``on_end`` function submits."""
+    restart: PendingRestart | None = None
+    """Set if the success is that of a round, and another round follows."""
 
 
 class PastAttempt(Record):
@@ -476,6 +480,7 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     has_result: bool = False
     journal_generation: int = 0
+    """The journal's number: the sum of ``mailbox_generation`` and ``restart_count``."""
     drift_count: int = 0
     """The number of the journal's calls that unchanged code has given other arguments."""
     first_drift: tuple[str, int] | None = None
@@ -604,6 +609,9 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether another execution has ever waited for a reply or a note of this one."""
     needs_format_5: bool = False
     """Whether the handler has used a feature that only workers of journal format 5 or later know."""
+    restart_count: int = 0
+    round: Round | None = None
+    """None until the first restart."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -648,6 +656,32 @@ class Execution(Record, rename=SHORT_NAMES):
     def journal_id(self) -> str:
         """The id of the current journal. A replay that discards the journal starts a new journal."""
         return f"{self.execution_id}/{self.journal_generation}"
+
+    @property
+    def mailbox_generation(self) -> int:
+        """The number of the latest replay that discarded the journal. A restart keeps the mailbox."""
+        return self.journal_generation - self.restart_count
+
+    @property
+    def first_attempt(self) -> int:
+        """The index of the attempt in which the current round began."""
+        return 0 if self.round is None else self.round.first_attempt
+
+    @property
+    def first_child(self) -> int:
+        """The number of the first child that no restart has found to be ended or detached."""
+        return 0 if self.round is None else self.round.first_child
+
+    @property
+    def pending_restart(self) -> PendingRestart | None:
+        """The restart that waits for the old round's ``on_end`` functions, if any."""
+        return None if self.rollback is None else self.rollback.restart
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the execution's outcome is decided, and only compensations remain."""
+        restart = self.pending_restart
+        return self.rollback is not None and (restart is None or restart.outcome is not TerminalOutcome.NONE)
 
     @property
     def worker_format(self) -> int:
@@ -829,6 +863,7 @@ class PendingResult(Record):
     state_payload: bytes | None = None
     state_encoding: str | None = None
     state_set_after: int = 0
+    next_round: NextRound | None = None
 
     @property
     def identity(self) -> str:

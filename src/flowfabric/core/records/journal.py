@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from flowfabric.contracts.journal import CompensationState, FailedTry, ProcessUsage
 from flowfabric.core.records.base import Record
+from flowfabric.core.records.rounds import RoundRecord
 
 
 class JournalRecord(Record):
@@ -68,7 +69,7 @@ class Notes(Record):
         return self.execution_id
 
 
-class Reply(Record):
+class Reply(RoundRecord):
     """The answer to a request. It is empty from the request's arrival until the handler gives one."""
 
     KIND = "reply"

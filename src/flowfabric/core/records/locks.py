@@ -50,6 +50,8 @@ class LockUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """See ``CompleteExecutionArgs``. A fork that makes this call again has yet to change the state."""
     deferred_order: str = ""
     """A key that sorts the requests of one millisecond, if this one was made in a transaction."""
+    has_round_state: bool = False
+    """Whether ``revision`` is that of a state from a restart, which is stored under the ticket."""
 
 
 class OverlapUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

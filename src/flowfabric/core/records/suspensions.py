@@ -7,9 +7,10 @@ import msgspec
 from flowfabric.contracts.questions import ApprovalTerms
 from flowfabric.core.records.base import Key, Record, key_for
 from flowfabric.core.records.executions import Execution
+from flowfabric.core.records.rounds import RoundRecord
 
 
-class Suspension(Record):
+class Suspension(RoundRecord):
     """One suspension of an execution: its resume condition, the progress towards it, and how it ended."""
 
     KIND = "suspension"
@@ -134,7 +135,7 @@ class Lifetime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of waits that have timed out since ``ends_at``."""
 
 
-class Waitpoint(Record):
+class Waitpoint(RoundRecord):
     """An endpoint that receives signals for an execution."""
 
     KIND = "waitpoint"
@@ -198,7 +199,7 @@ class MailboxPage(Record):
         return f"{self.execution_id}/{self.waitpoint_id}/{self.number}"
 
 
-class Signal(Record):
+class Signal(RoundRecord):
     """One delivered signal. An execution's signals are numbered consecutively."""
 
     KIND = "signal"

@@ -352,6 +352,7 @@ def _draft_suspension(work: Work, execution: Execution, wait: BranchWait) -> Sus
     return Suspension(
         execution_id=execution.execution_id,
         suspension_id="",
+        last_round=execution.restart_count,
         namespace=execution.namespace,
         lane_id=execution.lane_id,
         attempt_index=0,

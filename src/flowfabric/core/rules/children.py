@@ -222,6 +222,7 @@ def _open_group(work: Work, parent: Execution, args: SubmitChildrenArgs) -> Chil
         result_name=args.result_name if args.size == 1 else None,
         steps=tuple(key for key, is_group in enclosing_calls(args.full_name or args.name) if not is_group),
         block_ids=args.block_ids,
+        last_round=parent.restart_count,
     )
     work.add(group)
     parent.next_child += args.size
@@ -428,7 +429,7 @@ def follow_child(work: Work, child: Execution) -> None:
     parent = work.read(Execution, link.execution_id)
     if parent is None or is_terminal(parent):
         return
-    if group.result_name and _has_succeeded(child) and group.generation >= parent.journal_generation:
+    if group.result_name and _has_succeeded(child) and _is_in_journal(parent, group):
         # Copy the child's result into the parent's journal. Otherwise, a handler that calls n children in a
         # row would have to read n child results on every re-run.
         view = _view_for_parent(work, child)
@@ -680,7 +681,7 @@ def _resume(work: Work, parent: Execution, children: list[Execution]) -> None:
     }
     records = dict(zip(steps, work.read_all(JournalRecord, list(steps.values())), strict=True))
     for (child, link), group in zip(links, groups, strict=True):
-        if group is None or not _is_needed(parent, group):
+        if group is None or not is_needed(parent, group):
             continue
         if child.outcome is TerminalOutcome.SUCCESS:
             resume_children(work, child)
@@ -705,16 +706,20 @@ def _goes_on(work: Work, execution: Execution) -> bool:
             return True
         parent = work.read(Execution, link.execution_id)
         group = work.read(ChildGroup, f"{link.execution_id}/{link.group}")
-        if parent is None or group is None or not _is_needed(parent, group):
+        if parent is None or group is None or not is_needed(parent, group):
             return False
         execution = parent
     return not (is_terminal(execution) or execution.has_full_rollback)
 
 
-def _is_needed(parent: Execution, group: ChildGroup) -> bool:
+def is_needed(parent: Execution, group: ChildGroup) -> bool:
     """Return whether a group is in its parent's journal, and neither the handler nor a sibling stopped it."""
     return (
-        group.generation >= parent.journal_generation
+        _is_in_journal(parent, group)
         and group.abandoned_in is None
         and (group.size == 1 or group.failed is None)
     )
+
+
+def _is_in_journal(parent: Execution, group: ChildGroup) -> bool:
+    return group.generation >= parent.mailbox_generation and group.last_round == parent.restart_count

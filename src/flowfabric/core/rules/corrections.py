@@ -29,6 +29,7 @@ from flowfabric.core.rules.budgets.costs import change_limits
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.delay import yield_unstarted
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
+from flowfabric.core.rules.shared.inputs import set_input
 from flowfabric.core.rules.shared.locks import (
     lock_blocker,
     release_lock,
@@ -37,7 +38,7 @@ from flowfabric.core.rules.shared.locks import (
     suits_any_empty_lock,
 )
 from flowfabric.core.rules.shared.transitions import add_blocker, remove_blocker
-from flowfabric.core.rules.submissions import checked_execution, set_input
+from flowfabric.core.rules.submissions import checked_execution
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import BlockerKind
 

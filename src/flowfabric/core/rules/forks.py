@@ -76,7 +76,13 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
     if fork is not None and COPYING not in fork.blockers:
         return False
     entries = [entry for entry in work.read_all(JournalRecord, args.entries) if entry is not None]
-    if len(entries) < len(args.entries):
+    is_outdated = len(entries) < len(args.entries)
+    if original.round is not None:
+        is_outdated |= any(entry.generation != original.journal_generation for entry in entries)
+        if fork is not None and (is_outdated or original.round.began_at > fork.created_at):
+            cancel(work, work.edit(fork), "its original restarted while its journal was copied", "fork")
+            return False
+    if is_outdated:
         raise errors.Contention(execution_id=original.execution_id)
     if fork is None:
         refuse_fork_without_original(work, original, entries, is_whole=args.is_last)
@@ -231,6 +237,7 @@ def _copy_mailbox(work: Work, original: Execution, fork: Execution, *, may_skip:
             signal,
             execution_id=fork.execution_id,
             sequence=sequence,
+            last_round=0,
             waitpoint_id=mailbox.waitpoint_id,
             waitpoint_key=mailbox.waitpoint_key,
         )

@@ -52,6 +52,7 @@ from flowfabric.core.rules.shared.debounce import (
     submission_order,
 )
 from flowfabric.core.rules.shared.idempotency import recall, remember
+from flowfabric.core.rules.shared.inputs import set_input
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
     is_waiting,
@@ -75,7 +76,6 @@ from flowfabric.core.rules.submissions import (
     request_digest,
     require_open_lane,
     require_reserved,
-    set_input,
     start_time,
 )
 from flowfabric.core.state import is_terminal, public_state
@@ -278,7 +278,7 @@ def _open_runs(work: Work, args: SubmitOverlappingArgs) -> list[Execution]:
         for execution in work.read_all(Execution, ids)
         if execution is not None
         and not is_terminal(execution)
-        and execution.rollback is None
+        and not execution.is_ending
         and execution.lock is not None
         and (execution.lock_id, execution.execution_kind) == (_lock_id(submission), submission.execution_kind)
         and not (cancels and _carried(submission, execution.tags) != carried)

@@ -10,7 +10,7 @@ Invariants:
   ended and its own retention has passed. A flow that can be reopened is kept for at least 30 idle days.
 - A tree (``engine.operations.trees``) is deleted once all its members are due, so the root's tags find their
   data for as long as it is stored. An attached child is never deleted before its parent's deletion has begun;
-  a child whose parent is gone is a root.
+  a child whose parent is gone, or has restarted since the child ended, is a root.
 - An original is kept as long as the forks that read from it. A detached child, or a run from a journalled
   submission, is kept until its submitter and the submitter's forks have ended. If one of them has not
   succeeded, a replay may yet read the run, which is then kept for that one's retention period too.
@@ -123,7 +123,12 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
     if _is_held(work, execution, policy, policy.execution_hold(execution)):
         return False
     parent = None if execution.parent_id is None else work.read(Execution, execution.parent_id)
-    if parent is not None and parent.removing_since is None and is_child_of(execution, parent):
+    if (
+        parent is not None
+        and parent.removing_since is None
+        and is_child_of(execution, parent)
+        and not _is_left_behind(work, execution, parent)
+    ):
         return not _is_held(work, execution, policy, RetentionHold(NO_PERIOD, work.now + ORPHAN_CHECK_MS))
     # The forks are read here too, because one may have been created since the tree was walked.
     has_open_fork = any(
@@ -132,9 +137,18 @@ def _is_deletable(work: Work, execution: Execution, args: RemoveExecutionArgs) -
     hold = WHILE_OPEN if has_open_fork or has_open_hook(work, execution) else args.tree_hold or NO_HOLD
     for submitter in _submitters(work, execution):
         # A time, and not the submitter's removal, so that two executions cannot keep each other for ever.
-        if submitter.outcome is not TerminalOutcome.SUCCESS and submitter.removing_since is None:
+        may_read = submitter.outcome is not TerminalOutcome.SUCCESS and submitter.removing_since is None
+        if may_read and not _is_left_behind(work, execution, submitter):
             hold = policy.longest(hold, policy.execution_hold(submitter))
     return not _is_held(work, execution, policy, hold, is_foreign=True)
+
+
+def _is_left_behind(work: Work, execution: Execution, submitter: Execution) -> bool:
+    """Return whether the submitter has restarted since an execution ended, and no fork may read that."""
+    if submitter.round is None or submitter.round.began_at <= (execution.completed_at or 0):
+        return False
+    forks = work.read_all(Execution, submitter.fork_ids)
+    return not any(fork and fork.created_at >= execution.created_at for fork in forks)
 
 
 def _is_held(
@@ -169,8 +183,8 @@ def policy_of(args: RemoveExecutionArgs | RemoveFlowArgs | TrimRetentionArgs) ->
 
 
 def may_have_children(execution: Execution) -> bool:
-    """Return whether an execution may have attached children. A replay can reset ``child_count``."""
-    return bool(execution.next_child and (execution.child_count or execution.replay_count))
+    """Return whether an execution may have attached children. A new journal resets ``child_count``."""
+    return bool(execution.next_child and (execution.child_count or execution.replay_count or execution.round))
 
 
 def is_child_of(child: Execution, parent: Execution) -> bool:

@@ -263,14 +263,6 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
     )
 
 
-def set_input(work: Work, execution: Execution, data: bytes, encoding: str | None, name: str) -> None:
-    """Replace the input of an execution whose handler is not running. It must be an editable copy."""
-    work.read(Payload, execution.execution_id)
-    work.add(Payload(execution_id=execution.execution_id, data=data))
-    execution.payload_encoding, execution.input_sha256 = encoding, hashlib.sha256(data).digest()
-    execution.input_name, execution.last_mutation_at = name, work.now
-
-
 def require_reserved(work: Work, args: CreateExecutionArgs) -> None:
     """Raise ``Contention`` if the idempotency key is no longer bound to this execution or is being freed.
 
@@ -465,7 +457,8 @@ def _survivor(work: Work, args: ReserveIdempotencyKeyArgs) -> Execution | None:
             continue
         given, payload = args.submission, work.read(Payload, execution.execution_id)
         is_merged = execution.overlap is not None and execution.overlap.submissions > 1
-        if given is not None and payload is not None and not (is_merged or execution.input_revision):
+        is_replaced = is_merged or execution.input_revision or execution.restart_count
+        if given is not None and payload is not None and not is_replaced:
             stored = execution.execution_kind, compared_input(payload.data, execution.payload_encoding)
             if stored != (given.execution_kind, compared_input(given.input_payload, given.payload_encoding)):
                 raise errors.IdempotencyConflict(

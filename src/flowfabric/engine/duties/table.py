@@ -35,6 +35,7 @@ from flowfabric.engine.operations.retention_sweeps import (
     replace_earlier_dates,
     trim_command,
 )
+from flowfabric.engine.operations.rounds import sweep_command
 from flowfabric.engine.operations.schedules import rewind_schedules
 from flowfabric.stores.base import split_tag
 
@@ -116,6 +117,8 @@ _ALWAYS: Final = (
         scope="confirmed",
     ),
     Duty("dedup_expiry", indexes.DUE_DEDUP, 60_000, _each(commands.ForgetDedupArgs)),
+    # The delay lets one sweep cover all the rounds of an execution that restarts many times a second.
+    Duty("past_rounds", indexes.DUE_ROUND, 15_000, sweep_command, grace_ms=1_000),
     Duty("live_frame_expiry", indexes.DUE_LIVE_FRAMES, 5_000, _each(commands.ExpireLiveFramesArgs)),
     Duty(
         "bulk_actions",

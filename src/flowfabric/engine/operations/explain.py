@@ -84,7 +84,7 @@ async def explain_execution(
         suspension = await load_one(store, Suspension, f"{execution_id}/{execution.suspension_id}")
     if execution.signal_count:
         mailbox = await load_one(
-            store, Waitpoint, mailbox_identity(execution_id, execution.journal_generation)
+            store, Waitpoint, mailbox_identity(execution_id, execution.mailbox_generation)
         )
     waitpoints = await load_all(
         store, Waitpoint, [f"{execution_id}/{waitpoint_id}" for waitpoint_id in execution.open_waitpoint_ids]

@@ -27,6 +27,7 @@ from flowfabric.core.records import (
     key_for,
     lock_identity,
 )
+from flowfabric.core.rules.shared.locks import round_revision
 from flowfabric.core.state import is_terminal
 from flowfabric.core.vocabulary import LockPhase
 from flowfabric.engine.operations.cursors import format_cursor, parse_cursor
@@ -64,18 +65,22 @@ async def read_lock(engine: Context, args: ReadLockArgs, envelope: Envelope) -> 
     store, identity = engine.store, lock_identity(args.namespace, args.lock)
     keys = [key_for(Lock, identity), key_for(LockState, identity)]
     lock, state = await load_records(store, keys)
-    release = None
+    revision = None
     if isinstance(lock, Lock) and lock.holder:
-        release, pending = await load_records(
-            store, [key_for(LockRelease, lock.holder), key_for(LockState, lock.holder)]
+        holder_key = key_for(Execution, execution_of_ticket(lock.holder))
+        release, pending, holder = await load_records(
+            store, [key_for(LockRelease, lock.holder), key_for(LockState, lock.holder), holder_key]
         )
-        if isinstance(release, LockRelease) and release.revision is not None:
+        if isinstance(release, LockRelease):
+            revision = release.revision
+        elif isinstance(holder, Execution) and not is_terminal(holder):
+            revision = round_revision(holder, lock.holder)
+        if revision is not None:
             state = pending
         elif release is None:
             lock, state = await load_records(store, keys)
     if not isinstance(lock, Lock):
         return LockInfo(name=args.lock)
-    revision = release.revision if isinstance(release, LockRelease) else None
     return LockInfo(
         name=args.lock,
         holder_id=execution_of_ticket(lock.holder) or None,

@@ -24,6 +24,7 @@ from flowfabric.contracts.streams import (
     TailFramesArgs,
 )
 from flowfabric.core.records import Execution, PastAttempt, StreamMeta, key_for
+from flowfabric.core.rules.shared.rounds import RESTARTED
 from flowfabric.core.rules.streams import frames_kept
 from flowfabric.core.streams import (
     BEFORE_ALL,
@@ -111,6 +112,8 @@ async def _read_page(
     if attempt is None or attempt.attempt_index != args.attempt_index:
         attempt = past.attempt if isinstance(past, PastAttempt) else None
     closed_at, reason = (attempt.stream_closed_at, attempt.stream_closed_reason) if attempt else (None, None)
+    if attempt is None and execution.round is not None and args.attempt_index < execution.first_attempt:
+        closed_at, reason = execution.round.began_at, RESTARTED
     if not isinstance(stream, StreamMeta) or first > (last := min(last, (stream.last_ms, stream.last_seq))):
         return StreamFrames(frames=(), closed_at=closed_at, closed_reason=reason)
 

@@ -62,7 +62,7 @@ async def signal(request: PageRequest) -> Dialog:
     async def act(_: str) -> Response:
         # A form that is sent again may no longer fit, because its first copy has ended the wait that had the
         # schema. So its key is looked up before its fields are read.
-        scope = sender_dedup_scope(mailbox_identity(execution.execution_id, execution.journal_generation))
+        scope = sender_dedup_scope(mailbox_identity(execution.execution_id, execution.mailbox_generation))
         if request.form_key and await load_one(request.engine.store, Dedup, f"{scope}/{request.form_key}"):
             return request.go_back(FlashMessage(f"This form has already sent the signal {name}."), address)
         if is_terminal(execution):

@@ -219,7 +219,7 @@ class Question:
             if not last.other:
                 await self._runtime.begin(is_wait=True)
                 await self._append(replace(last, other=other))
-                await self._runtime.restart()
+                await self._runtime.rerun()
             return True
         if answer is not None and has_continued:
             # If the same code wrote the stored event order, this call cannot be removed from that order, so

@@ -429,7 +429,7 @@ class ReserveBlock:
         if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in runtime.budget_ids:
             # The budget is about to cancel the execution. Release the lease, so that a failure is not
             # recorded before the cancellation.
-            await runtime.restart()
+            await runtime.rerun()
         amount = self._share(budget_id, amounts).get(refused.dimension, 0)
         if budget_id is None or refused.on_hard_limit is not OnHardLimit.PAUSE:
             raise exceeded(refused, amount, is_own=budget_id is None)

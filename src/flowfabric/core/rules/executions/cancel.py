@@ -26,6 +26,7 @@ from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.rollback.compensations import finish_rollback, roll_back_first
 from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
 from flowfabric.core.rules.shared.operator_log import log_action
+from flowfabric.core.rules.shared.rounds import begin_pending_round
 from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal, public_state
@@ -60,7 +61,7 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
         check_lease(work, execution, fence)
     elif execution.phase is LifecyclePhase.ACTIVE and args.source not in UNFENCED:
         raise errors.FenceRequired(execution_id=execution.execution_id, source=args.source)
-    if execution.rollback is not None and args.rollback:
+    if execution.is_ending and args.rollback:
         return _cancelled(execution)
     phase = execution.phase
     execution = work.edit(execution)
@@ -84,8 +85,14 @@ def cancel(work: Work, execution: Execution, reason: str, source: str, *, rollba
     With ``rollback``, an execution that has compensations ends only after they have run, and an execution
     that is already rolling back is left unchanged. Without it, an execution whose result is fixed completes.
     """
-    if rollback and execution.rollback is not None:
+    if rollback and execution.is_ending:
         return
+    if (restart := execution.pending_restart) is not None:
+        if rollback:
+            execution.cancellation_reason, execution.cancelled_by = reason, source
+            roll_back_first(work, execution, TerminalOutcome.CANCELLED)
+            return
+        begin_pending_round(work, execution, restart)
     if execution.phase is LifecyclePhase.SUSPENDED:
         abandon_suspension(work, execution, "cancelled")
     if execution.has_fixed_result:

@@ -13,6 +13,7 @@ from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     CompleteExecutionResult,
     ExecutionCompleted,
+    ExpireReason,
     FailExecutionArgs,
     FailExecutionResult,
     RetryScheduled,
@@ -25,16 +26,19 @@ from flowfabric.core.events import Family
 from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, FailedSpan, Traceback
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.executions.delay import yield_lease
 from flowfabric.core.rules.rollback.compensations import (
     COMPLETED,
     fail_without_retry,
     finish_rollback,
     make_claimable,
+    roll_back_first,
 )
 from flowfabric.core.rules.rollback.results import defer_success
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.mailbox import find_mailbox, unread_names
 from flowfabric.core.rules.shared.results import store_result
+from flowfabric.core.rules.shared.rounds import RESTARTED, begin_pending_round, begin_round
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
     end_attempt,
@@ -68,11 +72,17 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
     execution = work.edit(execution)
     if args.unreached_steps:
         publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
-    if execution.rollback is not None:
+    if execution.rollback is not None and (restart := execution.rollback.restart) is not None:
+        begin_pending_round(work, execution, restart)
+        _queue_round(work, execution, restart.outcome, restart.failure_reason)
+    elif execution.rollback is not None:
         finish_rollback(work, execution)
     elif execution.on_end_count:
         defer_success(work, execution, args)
         make_claimable(work, execution, is_lost=False)
+    elif args.next_round is not None:
+        begin_round(work, execution, args)
+        _queue_round(work, execution, TerminalOutcome.NONE)
     else:
         execution.has_unchecked_input = False
         end_execution(work, execution, TerminalOutcome.SUCCESS, release_reason=COMPLETED)
@@ -82,6 +92,25 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         outcome = replace(outcome, unread_signals=unread_names(find_mailbox(work, execution)) or None)
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome
+
+
+def _queue_round(work: Work, execution: Execution, outcome: TerminalOutcome, reason: str = "") -> None:
+    """Make a new round claimable, unless an outcome or the deadline has been waiting to end it."""
+    yield_lease(work, execution, RESTARTED)
+    category, is_overdue = "", execution.deadline_at is not None and execution.deadline_at <= work.now
+    if outcome is TerminalOutcome.NONE and is_overdue:
+        outcome, reason, category = TerminalOutcome.EXPIRED, str(ExpireReason.EXECUTION_DEADLINE), "timeout"
+    if outcome is not TerminalOutcome.NONE and not roll_back_first(
+        work, execution, outcome, reason, category
+    ):
+        end_execution(
+            work,
+            execution,
+            outcome,
+            release_reason=RESTARTED,
+            failure_reason=reason,
+            failure_category=category,
+        )
 
 
 @rule(FailExecutionArgs)

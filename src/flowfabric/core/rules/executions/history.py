@@ -27,7 +27,7 @@ def list_attempts(work: Work, args: ListAttemptsArgs) -> ListAttemptsPage:
     execution = work.execution(args.execution_id)
     if execution.attempt is None:
         return ListAttemptsPage(attempts=())
-    first = 0 if args.cursor is None else args.cursor + 1
+    first = max(execution.first_attempt, 0 if args.cursor is None else args.cursor + 1)
     end = min(execution.attempt_count, first + args.limit)
     latest = execution.attempt.attempt_index  # The latest attempt is stored in the execution record.
     earlier = [f"{args.execution_id}/{index}" for index in range(first, min(end, latest))]
@@ -52,9 +52,10 @@ def tracebacks_of(work: Work, execution: Execution, attempts: list[Attempt]) -> 
 
 @rule(ListSignalsArgs, query=True)
 def list_signals(work: Work, args: ListSignalsArgs) -> ListSignalsPage:
-    """Return a page of the execution's signals, in order of arrival."""
+    """Return a page of the execution's signals in order of arrival, from its latest restart on."""
     execution = work.execution(args.execution_id)
-    first = 1 if args.cursor is None else args.cursor + 1
+    earlier = 0 if execution.round is None else execution.round.earlier_signals
+    first = (earlier if args.cursor is None else args.cursor) + 1
     last = min(execution.signal_count, first + args.limit - 1)
     identities = [f"{args.execution_id}/{sequence}" for sequence in range(first, last + 1)]
     signals = [signal for signal in work.read_all(Signal, identities) if signal is not None]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def report_compensations(work: Work, child: Execution) -> None:
     """Update the ``CompensatingChildren`` records of a child's ancestors. This is idempotent."""
-    if not (child.compensations or child.next_child or child.replay_count):
+    if not (child.compensations or child.next_child or child.replay_count or child.restart_count):
         return
     while (link := child.parent) is not None and link.depth:
         counts = (child.compensations > 0 and not is_terminal(child)) or has_compensating_children(

@@ -87,7 +87,10 @@ def roll_back_first(
     Returns:
         False if there are no compensations, in which case the caller must end the execution.
     """
-    if execution.rollback is not None:
+    if (rollback := execution.rollback) is not None:
+        if rollback.restart is not None and rollback.restart.outcome is TerminalOutcome.NONE:
+            restart = replace(rollback.restart, outcome=outcome, failure_reason=reason)
+            execution.rollback = replace(rollback, restart=restart)
         return True
     if not (execution.compensations or has_compensating_children(work, execution)):
         return False

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.rollback import FixResultArgs, RollbackInfo
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.projection import project
-from flowfabric.core.records import Execution, PendingResult
+from flowfabric.core.records import Execution, PendingRestart, PendingResult
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.rollback.compensations import defer_end, rollback_info
 from flowfabric.core.rules.shared.fencing import fenced
@@ -48,8 +48,11 @@ def defer_success(work: Work, execution: Execution, args: FixResultArgs | Comple
         require_lock_for_state(execution)
     work.read_new(PendingResult, execution.execution_id)
     work.add(project(PendingResult, args, last_request=None, earlier_requests=()))
+    restart = None
+    if args.next_round is not None:
+        restart = PendingRestart(deadline_at=execution.deadline_at, pause_reason=execution.pause_reason)
     rollback = defer_end(work, execution, TerminalOutcome.SUCCESS)
-    execution.rollback = replace(rollback, first_child=execution.next_child, failure_step="")
+    execution.rollback = replace(rollback, first_child=execution.next_child, failure_step="", restart=restart)
     execution.has_unchecked_input, execution.needs_format_5 = False, True
     if execution.first_original_id is not None:
         keep_shared_effects(work, execution)

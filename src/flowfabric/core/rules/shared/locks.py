@@ -21,6 +21,7 @@ from flowfabric.core.records import (
     LockUse,
     NewestRun,
     StoppingHandler,
+    execution_of_ticket,
     lock_identity,
 )
 from flowfabric.core.state import is_terminal
@@ -29,6 +30,8 @@ from flowfabric.core.vocabulary import BlockerKind, LeaseState, LockPhase
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from flowfabric.contracts.executions import CompleteExecutionArgs
+    from flowfabric.core.records import PendingResult
     from flowfabric.core.work import Work
 
 
@@ -137,6 +140,7 @@ def release_lock(work: Work, execution: Execution) -> None:
             ticket=execution.ticket,
             lock_id=execution.lock_id,
             due_at=_stopped_at(work, execution, execution.ticket),
+            revision=round_revision(execution, execution.ticket),
         )
     )
 
@@ -178,6 +182,10 @@ def state_revision(work: Work, namespace: str, name: str) -> str:
     release = work.read_unchecked(LockRelease, lock.holder) if lock is not None and lock.holder else None
     if release is not None and release.revision is not None:
         return release.revision
+    if lock is not None and lock.holder:
+        holder = work.read_unchecked(Execution, execution_of_ticket(lock.holder))
+        if holder is not None and (revision := round_revision(holder, lock.holder)) is not None:
+            return revision
     return "" if lock is None else lock.revision
 
 
@@ -225,13 +233,43 @@ def write_state(
     release = work.read(LockRelease, execution.ticket)
     assert release is not None
     execution.lock = replace(use, has_set_state=True, state_set_after=set_after)
-    revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]
-    if revision != execution.lock.revision:
+    if (revision := _store_under_ticket(work, execution, data, encoding)) != use.revision:
         work.edit(release).revision = revision
+
+
+def keep_round_state(
+    work: Work, execution: Execution, returned: CompleteExecutionArgs | PendingResult
+) -> None:
+    """Make a round's state that of the next round, and of the lock at its release.
+
+    ``execution`` must be an editable copy.
+    """
+    if returned.writes_state:
+        use = require_lock_for_state(execution)
+        revision = _store_under_ticket(work, execution, returned.state_payload, returned.state_encoding)
+        if revision != use.revision:
+            execution.lock = replace(use, revision=revision, has_round_state=True)
+    if execution.lock is not None:
+        execution.lock = replace(execution.lock, follows_state=False)
+
+
+def round_revision(execution: Execution, ticket: str) -> str | None:
+    """Return the revision of the state that a restart has stored under a ticket, or None."""
+    use = execution.lock
+    return use.revision if use is not None and use.has_round_state and execution.ticket == ticket else None
+
+
+def _store_under_ticket(work: Work, execution: Execution, data: bytes | None, encoding: str | None) -> str:
+    """Store a state unless the execution runs with it already, and return its revision."""
+    use, ticket = require_lock_for_state(execution), execution.ticket
+    revision = "" if data is None else hashlib.sha256(f"{encoding}/".encode() + data).hexdigest()[:32]
+    if revision != use.revision:
+        earlier = work.read(LockState, ticket) if use.has_round_state else None
         if data is not None:
-            work.add(
-                LockState(namespace=execution.namespace, owner=release.ticket, data=data, encoding=encoding)
-            )
+            work.add(LockState(namespace=execution.namespace, owner=ticket, data=data, encoding=encoding))
+        elif earlier is not None:
+            work.remove(earlier)
+    return revision
 
 
 def require_lock_for_state(execution: Execution) -> LockUse:

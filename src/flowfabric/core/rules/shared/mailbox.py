@@ -6,8 +6,7 @@ Invariants:
 - If an execution ends during a wait, the signals that the wait received but did not use move to the mailbox.
   When an execution ends, it reports all signals left in its mailbox.
 - An answer sent to a question's waitpoint, or through a link, is never delivered to another waitpoint.
-- A mailbox belongs to one journal generation. A replay that keeps the journal also keeps the mailbox; any
-  other replay starts with an empty mailbox.
+- A restart keeps the mailbox, and so does a replay with the journal. Any other replay starts an empty one.
 """
 
 from __future__ import annotations
@@ -44,13 +43,13 @@ _MAILBOXES: Final = uuid.UUID("1a5c740c-172a-4f75-9b41-73efad1e4607")
 
 @lru_cache(1_024)
 def mailbox_identity(execution_id: str, generation: int) -> str:
-    """Return the record identity of the mailbox for one journal generation."""
+    """Return the record identity of the mailbox for one ``Execution.mailbox_generation``."""
     return f"{execution_id}/{uuid.uuid5(_MAILBOXES, f'{execution_id}/{generation}')}"
 
 
 def find_mailbox(work: Work, execution: Execution) -> Waitpoint | None:
     """Return the execution's mailbox, read-only, or None. Most executions have no mailbox."""
-    identity = mailbox_identity(execution.execution_id, execution.journal_generation)
+    identity = mailbox_identity(execution.execution_id, execution.mailbox_generation)
     return (work.read if execution.has_mailbox else work.read_new)(Waitpoint, identity)
 
 
@@ -70,7 +69,7 @@ def open_mailbox(work: Work, execution: Execution) -> Waitpoint:
         work.edit(execution).has_mailbox = True
     if existing is not None:
         return work.edit(existing)
-    identity = mailbox_identity(execution.execution_id, execution.journal_generation)
+    identity = mailbox_identity(execution.execution_id, execution.mailbox_generation)
     mailbox = Waitpoint(
         execution_id=execution.execution_id,
         waitpoint_id=identity.rpartition("/")[2],
@@ -94,6 +93,7 @@ def take_from_mailbox(work: Work, execution: Execution, signal: BufferedSignal, 
     assert record is not None
     record = work.edit(record)
     record.waitpoint_id, record.waitpoint_key = waitpoint.waitpoint_id, waitpoint.waitpoint_key
+    record.last_round = execution.restart_count
 
 
 def move_to_mailbox(

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from flowfabric import errors
 from flowfabric.contracts.replies import AwaitedValue, ReplyState, ReplyView
 from flowfabric.core.records import Execution, Notes, Reply, key_for
 from flowfabric.core.state import is_terminal
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 def open_request(work: Work, execution: Execution, signal_id: str) -> None:
     """Create the record for the reply to a request that has just been accepted."""
     reply = Reply(
-        execution_id=execution.execution_id, signal_id=signal_id, generation=execution.journal_generation
+        execution_id=execution.execution_id, signal_id=signal_id, generation=execution.mailbox_generation
     )
     work.read_new(Reply, reply.identity)
     work.add(reply)
@@ -33,6 +34,19 @@ def answer_request(work: Work, execution: Execution, signal_id: str, answer: Rep
         reply.payload, reply.payload_encoding = answer.payload, answer.payload_encoding
         reply.answered_at, reply.is_declined = work.now, answer.state is ReplyState.DECLINED
         reply.waiters_due_at = work.now if execution.has_value_waiters else None
+        reply.last_round = execution.restart_count + 1
+
+
+def require_kept_reply(work: Work, execution: Execution, signal_id: str) -> None:
+    """Raise ``RequestUnanswered`` if a request was answered before the previous round."""
+    reply = work.read(Reply, f"{execution.execution_id}/{signal_id}") if execution.restart_count else None
+    if reply is not None and 0 < reply.last_round < execution.restart_count:
+        raise errors.RequestUnanswered(
+            "The request was answered, but the run has restarted twice since, so its reply is no longer "
+            "kept. Use another idempotency key only if the request should be handled again.",
+            execution_id=execution.execution_id,
+            signal_id=signal_id,
+        )
 
 
 def reply_view(execution: Execution, reply: Reply | None) -> ReplyView:
@@ -44,7 +58,7 @@ def reply_view(execution: Execution, reply: Reply | None) -> ReplyView:
             payload_encoding=reply.payload_encoding,
             decided_at=reply.answered_at,
         )
-    if reply is None or reply.generation != execution.journal_generation:
+    if reply is None or reply.generation != execution.mailbox_generation:
         return ReplyView(state=ReplyState.UNANSWERED)
     return _missing(execution)
 

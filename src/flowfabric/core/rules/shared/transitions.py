@@ -28,6 +28,7 @@ from flowfabric.core.records import (
     Blocker,
     ChildCancellation,
     ChildGroup,
+    CompensatingChildren,
     Execution,
     Lease,
     Message,
@@ -220,6 +221,8 @@ def cancel_children(
     if not parent.next_child:
         return
     first, end = (0, parent.next_child) if group is None else (group.first, group.first + group.size)
+    if group is None and parent.first_child and work.read(CompensatingChildren, parent.execution_id) is None:
+        first = parent.first_child
     if group is None and rollback and parent.rollback is not None and parent.has_fixed_result:
         end = parent.rollback.first_child  # The later ones are compensations.
     message = Message(
@@ -249,6 +252,7 @@ def resume_children(work: Work, parent: Execution) -> None:
         about="children",
         cause=f"children/resumed/{parent.replay_count}",
         due_at=work.now,
+        position=parent.first_child,
         cancellation=ChildCancellation(
             behind=parent.next_child,
             reason="",
@@ -688,6 +692,14 @@ def _replayed_start(work: Work, execution: Execution) -> int:
     return min(start_at, max(use.not_before, behind + 1))
 
 
+def forget_journal(execution: Execution) -> None:
+    """Reset the fields that describe a journal which a replay or a restart discards."""
+    execution.compensations = execution.on_end_count = execution.child_count = execution.drift_count = 0
+    execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
+    execution.rollback = execution.first_drift = None
+    execution.published_waitpoint_ids = ()
+
+
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:
     """Make a finished execution runnable again. The next claim starts a new attempt.
 
@@ -705,11 +717,13 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     if not keep_journal or (execution.rollback is not None and execution.rollback.is_finished):
         # The journal is also discarded after a finished rollback, because its steps have been undone.
         keep_journal = False
-        execution.compensations, execution.rollback, execution.is_undone_elsewhere = 0, None, False
-        execution.on_end_count, execution.needs_format_5 = 0, False
+        forget_journal(execution)
     if execution.rollback is None:
         execution.cancellation_reason = execution.cancelled_by = ""
         execution.deadline_at = renewed_deadline(execution, work.now)
+    elif (restart := execution.rollback.restart) is not None:
+        restart = replace(restart, deadline_at=renewed_deadline(execution, work.now))
+        execution.rollback = replace(execution.rollback, restart=restart)
     execution.cancelled_from = execution.completed_at = execution.resumed_suspension_id = None
     execution.retention_hold = execution.retention_from = execution.waiters_due_at = None
     execution.reason_id, execution.restarted_at = "", None
@@ -720,14 +734,11 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     if execution.lock is not None:
         request_again(work, execution, keep_journal=keep_journal)
     if not keep_journal:
-        execution.journal_generation = execution.replay_count
-        execution.is_strictness_waived = False
+        execution.journal_generation = execution.replay_count + execution.restart_count
         if execution.forked_lock is not None:
             execution.forked_lock = replace(execution.forked_lock, revision=None, follows_state=False)
-        execution.child_count, execution.drift_count, execution.first_drift = 0, 0, None
         if execution.version:
             execution.set_version(0)
-        execution.published_waitpoint_ids = ()
         execution.notes_version = 0
         execution.fixed_inputs = None
     start_at, execution.delayed_until = _replayed_start(work, execution), None

@@ -105,6 +105,7 @@ def _new_approval(work: Work, execution: Execution, args: RequestApprovalArgs) -
     replaced = work.read_all(Waitpoint, [f"{args.execution_id}/{earlier}" for earlier in args.replaces])
     revoked = (person for one in replaced if one and one.question for person in one.question.revoked)
     return Waitpoint(
+        last_round=execution.restart_count,
         execution_id=args.execution_id,
         waitpoint_id=args.waitpoint_id,
         waitpoint_key=args.name,

@@ -69,7 +69,7 @@ from flowfabric.core.rules.shared.idempotency import recall, remember
 from flowfabric.core.rules.shared.mailbox import MAILBOX, mailbox_identity, open_mailbox, waitpoint_for
 from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.shared.replies import open_request
+from flowfabric.core.rules.shared.replies import open_request, require_kept_reply
 from flowfabric.core.rules.shared.transitions import publish
 from flowfabric.core.rules.signals.approvals import (
     count_vote,
@@ -221,9 +221,11 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         work.read_unchecked(Execution, args.execution_id)
     work.load(*wait_keys(execution))
     incoming = _incoming(args)
-    sender = mailbox_identity(args.execution_id, execution.journal_generation)
+    sender = mailbox_identity(args.execution_id, execution.mailbox_generation)
     earlier = received_before(work, args.execution_id, sender, incoming)
     if earlier is not None:
+        if earlier != args.signal_id and args.signal_category == REQUEST_CATEGORY:
+            require_kept_reply(work, execution, earlier)
         return SignalDuplicate(existing_signal_id=earlier)
     if is_terminal(execution):
         is_request = args.signal_category == REQUEST_CATEGORY
@@ -482,6 +484,14 @@ def _id_dedup_scope(execution_id: str) -> str:
     return f"{execution_id}/signal"
 
 
+def dedup_identities(execution: Execution, signal: Signal) -> list[str]:
+    """Return the identities under which a signal's id and its idempotency key may be stored."""
+    owner, key = execution.execution_id, signal.idempotency_key
+    holders = {mailbox_identity(owner, execution.mailbox_generation), f"{owner}/{signal.waitpoint_id}"}
+    keyed = [f"{sender_dedup_scope(holder)}/{key}" for holder in sorted(holders) if key]
+    return [f"{_id_dedup_scope(owner)}/{signal.signal_id}", *keyed]
+
+
 def _content_digest(incoming: Incoming) -> bytes:
     """Return a digest of the signal's content, ignoring the fields that differ when a request is retried."""
     content = (
@@ -515,8 +525,9 @@ def _require_signalable(work: Work, execution: Execution, waitpoint: Waitpoint) 
 def _check_signal_limits(execution: Execution, waitpoint: Waitpoint, incoming: Incoming) -> None:
     """Raise if the execution has reached its signal limit or the waitpoint's buffer is full."""
     cap = _signal_cap(execution, incoming.max_signals_per_execution)
-    if cap and execution.signal_count >= cap:
-        raise errors.SignalLimitExceeded(received=execution.signal_count, max_signals_per_execution=cap)
+    received = execution.signal_count - (0 if execution.round is None else execution.round.earlier_signals)
+    if cap and received >= cap:
+        raise errors.SignalLimitExceeded(received=received, max_signals_per_execution=cap)
     kept, kept_max = count_by_name(waitpoint).total(), incoming.signal_maxlen or SIGNAL_STREAM_LENGTH
     if kept >= kept_max:
         raise errors.SignalLimitExceeded(
@@ -601,6 +612,7 @@ def record_signal(
             correlation_id=incoming.correlation_id,
             idempotency_key=incoming.idempotency_key,
             created_at=incoming.created_at,
+            last_round=execution.restart_count,
             only_for=incoming.only_for,
         )
     )

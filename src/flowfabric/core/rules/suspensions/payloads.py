@@ -68,7 +68,7 @@ def put_aside(work: Work, execution: Execution, signal: Signal, reason: str) -> 
         answer = ReplyView(state=ReplyState.DECLINED, payload=text, payload_encoding="json")
         answer_request(work, execution, signal.signal_id, answer)
     holders = (
-        mailbox_identity(execution.execution_id, execution.journal_generation),
+        mailbox_identity(execution.execution_id, execution.mailbox_generation),
         f"{execution.execution_id}/{signal.waitpoint_id}",
     )
     for holder in holders if signal.idempotency_key else ():

@@ -261,6 +261,7 @@ def _require_suspendable(
 def _new_suspension(work: Work, execution: Execution, args: SuspendExecutionArgs) -> Suspension:
     timeout_at, behavior = suspension_deadline(work, execution, args.timeout_at, args.timeout_behavior)
     return Suspension(
+        last_round=execution.restart_count,
         execution_id=args.execution_id,
         suspension_id=args.suspension_id,
         namespace=execution.namespace,
@@ -323,6 +324,7 @@ def open_fresh(work: Work, execution: Execution, binding: FreshWaitpoint) -> Bou
     """Create a waitpoint that is active from the start, and return it with its token."""
     assert execution.attempt is not None
     waitpoint = Waitpoint(
+        last_round=execution.restart_count,
         execution_id=execution.execution_id,
         waitpoint_id=binding.waitpoint_id,
         waitpoint_key=binding.waitpoint_key,

@@ -230,6 +230,7 @@ def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> Cr
         return _created(published, token_of(keyring(work), execution.namespace, published, work.now))
     execution = work.edit(execution)
     waitpoint = Waitpoint(
+        last_round=execution.restart_count,
         execution_id=args.execution_id,
         waitpoint_id=args.waitpoint_id,
         waitpoint_key=args.waitpoint_key,

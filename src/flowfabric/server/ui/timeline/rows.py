@@ -122,6 +122,10 @@ class RowBuilder:
         if execution.started_at is not None and execution.started_at - execution.created_at >= QUEUED_MS_MIN:
             span = Span(execution.created_at, execution.started_at, Activity.WAIT)
             rows.append(_plain_row(story, "queued", Caption(prefix="Waited to start"), span))
+        if execution.round is not None:
+            span = Span(execution.round.began_at, execution.round.began_at, Activity.WAIT)
+            caption = Caption(prefix="Restarted", detail=f"round {execution.restart_count + 1:,}")
+            rows.insert(0, _plain_row(story, "restarted", caption, span))
         if story.is_open and (present := await self._present(story, rows)):
             rows.append(present)
         return sorted(filter(self._is_in_window, rows), key=lambda row: row.start)

@@ -105,7 +105,9 @@ class Story:
         """Read the journal's keys, the attempts and the waits. ``until`` is the end of a time range."""
         execution = self.execution
         await self._read_keys(until)
-        past = range(max(0, execution.attempt_count - ATTEMPTS_MAX), execution.attempt_count - 1)
+        past = range(
+            max(execution.first_attempt, execution.attempt_count - ATTEMPTS_MAX), execution.attempt_count - 1
+        )
         records = await load_all(
             self._store, PastAttempt, (f"{execution.identity}/{index}" for index in past)
         )
@@ -168,7 +170,7 @@ class Story:
 
     async def _unjournalled(self) -> list[Item]:
         """Return the waits and the tries that have no journal entry: open, abandoned and fatal ones."""
-        generation = self.execution.journal_generation
+        generation = self.execution.mailbox_generation
         attempts = [attempt for attempt in self.attempts if attempt.generation >= generation]
         if not attempts:
             return []
@@ -200,7 +202,8 @@ class Story:
                 key = waitpoint.waitpoint_id, 0
             else:
                 continue
-            if key not in recorded and (is_open or waitpoint.attempt_index >= first_attempt):
+            is_current = waitpoint.last_round == self.execution.restart_count
+            if key not in recorded and (is_open or (is_current and waitpoint.attempt_index >= first_attempt)):
                 items.append(Item(key, waitpoint.closed_at or self.now, source=waitpoint))
         return items
 

@@ -1,0 +1,31 @@
+"""Rounds: the parts of an execution between its restarts."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from flowfabric.contracts.base import Command, Value
+from flowfabric.contracts.ids import Amount, ExecutionId, OptionalName
+from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
+
+
+class NextRound(Value):
+    """The input with which an execution starts again, instead of completing."""
+
+    input_payload: Annotated[bytes, Meta(max_length=PAYLOAD_BYTES_MAX)]
+    payload_encoding: OptionalName | None = None
+    input_name: OptionalName = ""
+    input_binding: InputBinding | None = None
+    version: Annotated[int, Meta(ge=1)] = 1
+    """The version of the handler that has encoded the input."""
+    ended_children: Amount = 0
+    """The result of ``RequireEndedChildrenArgs``, or 0."""
+
+
+class RequireEndedChildrenArgs(Command[int]):
+    """Check that no attached child stands in the way of a restart, and return the number of children."""
+
+    execution_id: ExecutionId
