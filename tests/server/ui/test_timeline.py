@@ -555,3 +555,17 @@ async def test_drift_marks_its_row_and_its_fold(start, sim, visit, tick):
         "stamp drift",
     ]
     assert "stamp was given other arguments" in page.markup
+
+
+async def test_a_restart_a_reply_and_a_clean_up_have_rows(start, visit, tick, sim):
+    async def desk(task: Task, is_second: bool = False):
+        if not is_second:
+            await task.step("first round", tick)
+            return await task.restart(True)
+        await task.on_end("close", tick)
+        return await task.reply(await task.wait_for_signal("add"), await task.step("count", tick))
+
+    await (run := await start(desk)).ask("add")
+    await run.result()
+    rows = ["Restarted round 2", "Signal add", "count", "Reply to add", "Clean-up 1 of 1 done", "  close"]
+    assert (await visit(run)).rows == rows

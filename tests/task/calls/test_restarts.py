@@ -31,7 +31,7 @@ DAY = 86_400
 async def chat(task: Task, heard: list[str]) -> list[str]:
     got = await task.wait_for_signal("say", payload_type=str)
     await task.reply(got, len(heard))
-    await task.emit(str(len(heard)))
+    await task.emit("turn", str(len(heard)))
     await task.note(**{f"turn_{len(heard)}": True})
     return heard if got.payload == "bye" else await task.restart([*heard, got.payload])
 
@@ -66,7 +66,7 @@ async def test_signals_notes_frames_and_the_key_outlast_the_rounds(ff, sim):
     assert (await run.steps(), len(await run.notes())) == ([], 2)
     assert CLASSIFIED not in repr((await sim.engine.store.load([f"payload/{run.execution_id}"])).rows)
     assert (await run.ask("say", "bye"), await run.result()) == (2, ["a", CLASSIFIED])
-    assert [frame.frame_type async for frame in run.stream()] == ["0", "1", "2"]
+    assert [frame.payload async for frame in run.stream()] == [b"0", b"1", b"2"]
 
 
 async def test_a_reply_is_kept_for_one_further_round_and_its_key_for_another_day(ff, sim):
