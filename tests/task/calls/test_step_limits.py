@@ -7,7 +7,7 @@ import time
 import pytest
 
 from flowfabric import FlowFabric, Retry, SyncTask, Task, errors
-from flowfabric.contracts import ReadJournalArgs
+from flowfabric.contracts import PauseExecutionArgs, ReadJournalArgs, UnpauseExecutionArgs
 from flowfabric.task.calls.tries import TRIES_KEPT
 from tests.caches import cache_options
 from tests.coding import CLASSIFIED, EncryptClassified
@@ -222,3 +222,24 @@ async def test_the_last_error_passes_the_codecs(simulating):
         assert await (await ff.submit(job)).result() == CLASSIFIED
         store = sim.engine.store
         assert CLASSIFIED not in repr(await store.load(await store.list_keys("journal/")))
+
+
+@pytest.mark.parametrize("is_paid", [True, False])
+async def test_a_late_worker_uses_the_signal_that_came_before_the_deadline(ff, sim, is_paid):
+    @ff.handler
+    async def order(task: Task):
+        async def collect():
+            return (await task.wait_for_signal("paid")).payload
+
+        try:
+            return await task.with_options(deadline=60, retries=3).step("collect", collect)
+        except TimeoutError as error:
+            return str(error)
+
+    run = await ff.submit(order)
+    await sim.advance(10)
+    await ff.engine.execute(PauseExecutionArgs(execution_id=run.execution_id))
+    await run.signal("paid" if is_paid else "other", "in time")
+    await sim.advance(600)
+    await ff.engine.execute(UnpauseExecutionArgs(execution_id=run.execution_id))
+    assert ("in time" if is_paid else "deadline of 60 s") in await run.result()

@@ -76,7 +76,7 @@ class Tries:
     _latest: JournalEntry | None = None
     """The entry of the latest failed try."""
     _deadline_at: int | None = None
-    _is_past_deadline = _has_timed_out = False
+    _is_past_deadline = _has_timed_out = _is_resumed = False
 
     def __init__(
         self,
@@ -177,7 +177,9 @@ class Tries:
             key, Role.TIMER, min(now + deadline_ms, SAFE_INTEGER_MAX), needs_format_5=True
         )
         self._deadline_at, self._try.has_deadline = entry.wake_at or 0, True
-        if now >= self._deadline_at:
+        # A suspended try continues, because its wait may have ended in time while no worker was free.
+        self._is_resumed = timer_key(journal, self._journal_key, self._try.index) in journal.recorded
+        if now >= self._deadline_at and not self._is_resumed:
             self._raise_at_deadline(function)
         await self._runtime.begin()
 
@@ -235,8 +237,10 @@ class Tries:
         # Run a sync function in a separate thread. Otherwise it would block, and the timeout could not fire.
         invoke = None if inspect.iscoroutinefunction(function) else run_branch_in_thread
         journal, timeout_ms, left_ms = self._journal, self._options.timeout_ms or math.inf, self._left_ms
-        limit = asyncio.timeout(min(timeout_ms, left_ms) / 1_000)
         due_at = self._deadline_at if left_ms <= timeout_ms else None
+        if self._is_resumed and left_ms <= 0:
+            left_ms = self._options.deadline_ms or 0  # A wait that is still open shortens this to `due_at`.
+        limit = asyncio.timeout(min(timeout_ms, left_ms) / 1_000)
         if journal.claim.journal_format >= FORMAT_4 or self._deadline_at is not None:
             self._try.timeout = StepTimeout(journal, self._journal_key, self._try.index, limit, due_at)
         try:
