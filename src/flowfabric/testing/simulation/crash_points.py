@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from flowfabric import errors, sync
 from flowfabric.client.sync.portal import Each
 from flowfabric.contracts.journal import RecordStepArgs
+from flowfabric.core.roles import Role
 from flowfabric.testing.simulation.runner import Simulation, Stuck
 
 if TYPE_CHECKING:
@@ -24,6 +26,10 @@ if TYPE_CHECKING:
 In = TypeVar("In")
 
 UNDISTURBED: Final = "undisturbed"
+_VARYING: Final = re.compile(
+    r"(\{fp:\d+\}:)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?<=order timer )[0-9a-f]{16}"
+)
+"""The ids in the names of the engine's own entries, which differ between simulations."""
 
 
 @dataclass(frozen=True)
@@ -194,6 +200,8 @@ def crash_at_each_step(  # type: ignore[misc]
 
         def on_command(command: Command[Any], is_done: bool) -> None:  # noqa: FBT001 - a callback
             if (point := _crash_point(command, is_done=is_done)) is not None:
+                if getattr(command, "role", "") != Role.STEP or "ff." in point:
+                    point = _VARYING.sub("…", point)
                 seen[point] += 1
                 points.append(point if seen[point] == 1 else f"{point} (#{seen[point]})")
                 if points[-1] == target:
