@@ -10,7 +10,7 @@ from flowfabric import FlowFabric, RequestDeclined, RequestUnanswered, SyncTask,
 from flowfabric.audit import audit
 from flowfabric.contracts import ReadJournalArgs
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
-from flowfabric.testing import simulate
+from flowfabric.testing import crash_at_each_step, simulate
 from tests.coding import CLASSIFIED, EncryptClassified
 from tests.simulations import START, everywhere, on
 
@@ -213,3 +213,37 @@ async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
             refused = await client.post("/by-key/cart/requests/add?wait_ms=30000", json=item)
             assert (refused.status_code, refused.json()["code"]) == (409, code)
     service.close()
+
+
+async def test_a_handler_waits_for_many_replies_at_once():
+    ff = FlowFabric("memory://")
+
+    @ff.handler
+    async def desk(task: Task):
+        requests = [await task.wait_for_signal("add") for _ in range(30)]
+        await task.wait_for_signal("go")
+        for got in requests:
+            await task.reply(got, got.payload)
+
+    @ff.handler
+    async def asker(task: Task, desk_id: str):
+        return await asyncio.gather(*(ff.run(desk_id).ask("add", number) for number in range(30)))
+
+    async with asyncio.timeout(60), simulate(ff) as sim:
+        asked = await ff.submit(desk)
+        run = await ff.submit(asker, asked.execution_id)
+        await sim.settle()
+        await asked.signal("go")
+        assert await run.result() == list(range(30))
+
+
+async def test_a_crash_test_reaches_the_entries_that_are_named_by_ids(ff):
+    @ff.handler
+    async def asker(task: Task):
+        await task.with_options(deadline=60).step("prepare", int)
+        child = await task.submit("cart")
+        return await child.ask("add", "lamp"), await child.wait_for_note("lamp")
+
+    crashes = [crash async for crash in crash_at_each_step(ff, asker)]
+    assert [crash.place for crash in crashes if "not reached" in crash.place] == []
+    assert all(crash.result == [{"items": ["lamp"]}, 1] for crash in crashes)

@@ -80,6 +80,12 @@ def _missing(execution: Execution) -> ReplyView:
 def decided_values(work: Work, waiter: Execution, values: Sequence[AwaitedValue]) -> tuple[AwaitedValue, ...]:
     """Return the values that are no longer open. The commit does not check the versions of their records."""
     work.load(*(key_for(Execution, one.execution_id) for one in values), *map(_key_of, values))
+    # An unchecked read loads a cached record again, and a rule may only ask for a few loads.
+    work.read_all(Execution, [one.execution_id for one in values], unchecked=True)
+    work.read_all(Notes, [one.execution_id for one in values if one.signal_id is None], unchecked=True)
+    work.read_all(
+        Reply, [f"{one.execution_id}/{one.signal_id}" for one in values if one.signal_id], unchecked=True
+    )
     return tuple(one for one in values if _is_decided(work, waiter, one))
 
 
