@@ -13,6 +13,7 @@ from flowfabric.client.run_calls import Awaited, Ended, Open, Sender, handler_ca
 from flowfabric.codec import decode_value
 from flowfabric.contracts.replies import AwaitedValue, ReadNoteArgs, ReadReplyArgs, ReplyState, ReplyView
 from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
+from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.topics import ended_topic, value_topic
 from flowfabric.engine.outages import reading_values
 from flowfabric.reruns.branches import waiting_for_others
@@ -20,6 +21,7 @@ from flowfabric.reruns.branches import waiting_for_others
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
 
+CODED_REASON: Final = "only a client with the app's codecs can read the reason"
 POLL_MS: Final = 1_000
 """The interval at which a waiting caller polls the store, in case it missed a notification."""
 
@@ -60,7 +62,9 @@ async def wait_for_value(sender: Sender, value: AwaitedValue, timeout_ms: int | 
         )
         view = await calls.wait(sender, name, awaited, timeout_ms)
     if view.state is ReplyState.DECLINED:
-        raise errors.RequestDeclined(reason=decoded(view, Any), execution_id=value.execution_id)
+        is_coded = calls is None and coded_header(view.payload, view.payload_encoding) is not None
+        reason = CODED_REASON if is_coded else decoded(view, Any)
+        raise errors.RequestDeclined(reason=reason, execution_id=value.execution_id)
     if view.state is ReplyState.UNANSWERED:
         raise unanswered(value)
     return view

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -452,6 +453,8 @@ def handler_policy(
     )
     if backoff is not None and not isinstance(backoff, (ExponentialBackoff, FixedBackoff)):
         backoff = FixedBackoff(delay_ms=milliseconds(backoff, "backoff") or 0)
+    if retries == math.inf:
+        raise refusal("retries", retries, "a whole number; only a step may have unlimited retries")
     wants_retry = retries is not None or backoff is not None or bool(categories)
     policy = ExecutionPolicy(
         retry_policy=RetryPolicy(

@@ -473,7 +473,9 @@ async def test_a_compensation_that_only_an_earlier_attempt_reaches_is_reported_w
         view = await (await ff.submit(order)).wait()
     assert str(agency) == ("+hold -hold" if is_before_try else "+hold")
     assert (view.failure_category == "rollback_failed") is not is_before_try
-    assert ("by hand, and move the on_rollback before the try" in view.failure_reason) is not is_before_try
+    assert (
+        "by hand, and move the on_rollback or on_end before the try" in view.failure_reason
+    ) is not is_before_try
 
 
 async def test_a_compensation_sees_later_changes_to_its_arguments(ff, agency):

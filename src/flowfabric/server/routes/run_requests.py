@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.client.documents import ValueAnswer, json_or_bytes
-from flowfabric.client.replies import POLL_MS, read_of, reply_to, topics_of, unanswered
+from flowfabric.client.replies import CODED_REASON, POLL_MS, read_of, reply_to, topics_of, unanswered
 from flowfabric.contracts.replies import REQUEST_CATEGORY, AwaitedValue, ReplyState
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.server.problems import Refused
@@ -87,7 +87,7 @@ async def _wait_for(request: ApiRequest, value: AwaitedValue) -> Response:
         raise unanswered(value)
     plain, data = json_or_bytes(view.payload, view.payload_encoding)
     if view.state is ReplyState.DECLINED:
-        reason = plain if data is None else "only a client with the app's codecs can read the reason"
+        reason = plain if data is None else CODED_REASON
         raise errors.RequestDeclined(reason=reason, execution_id=value.execution_id)
     answer = ValueAnswer(value.execution_id, value.signal_id, plain, data)
     return request.respond(answer, 202 if view.state is ReplyState.OPEN else 200)

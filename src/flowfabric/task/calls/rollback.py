@@ -78,8 +78,8 @@ POLL_S: Final = 0.005
 CHANGED: Final = "would get other arguments than the step that it undoes ran with"
 MISSING_ADVICE: Final = (
     ". If the code has changed, restore it and replay the run with its journal. If only an earlier attempt "
-    "reached the on_rollback, as in an except block that the retry did not enter, a replay cannot reach it "
-    "either: undo the step by hand, and move the on_rollback before the try"
+    "registered it, as in an except block that the retry did not enter, a replay cannot reach it "
+    "either: undo the step by hand, and move the on_rollback or on_end before the try"
 )
 
 
