@@ -98,7 +98,10 @@ async def converse(task, world, job):
         got = await task.wait_for_signal("word", timeout=YEAR)
         await task.on_end("close", int)
         await task.reply(got, heard := [*job.get("heard", ()), got.payload])
-        return heard if heard[1:] else await task.restart(job | {"heard": heard})
+        if heard[1:]:
+            return heard
+        world.execution.state = "completed"  # The trial reads only the state of a run's last round.
+        return await task.restart(job | {"heard": heard})
 
 
 @contextmanager
