@@ -69,7 +69,8 @@ def change_quota_key(draw: Draw) -> ChangeQuotaKeyArgs:
 
 @generator(DeleteExecutionArgs)
 def delete_execution(draw: Draw) -> DeleteExecutionArgs:
-    return DeleteExecutionArgs(execution_id=draw.execution().execution_id, dry_run=draw.chance(0.3))
+    execution = draw.terminal() if draw.chance(0.5) else draw.execution()
+    return DeleteExecutionArgs(execution_id=execution.execution_id, dry_run=draw.chance(0.3))
 
 
 @generator(DeleteFlowArgs)
