@@ -28,6 +28,7 @@ from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.journal.waits import Wait, Waits
 from flowfabric.task.leases.lease import LEASE_HOLDER, Stop
 from flowfabric.task.leases.window import Window
+from flowfabric.task.listeners import Listeners
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.matcher import Matcher
 from flowfabric.task.matching.sources import Sources
@@ -219,9 +220,9 @@ class Runtime:
         return set()
 
     @Part
-    def listeners(self) -> dict[asyncio.Task[Any], None]:
-        """The asyncio tasks that are waiting for signals, in order."""
-        return {}
+    def listeners(self) -> Listeners:
+        """The branches that wait for signals."""
+        return Listeners()
 
     @Part
     def integrations(self) -> dict[type, Any]:

@@ -17,6 +17,7 @@ from flowfabric.task.base import Claimed
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.groups import in_order, is_handler, map_items
 from flowfabric.task.calls.reservations import ReserveBlock
+from flowfabric.task.calls.restarts import Result
 from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
@@ -476,9 +477,9 @@ class SyncTask(Claimed):
         """Decline a request; see ``Task.decline``."""
         self._runtime.block_on(self._task.decline(request, reason))
 
-    def restart(self, value: Any = None, /) -> T:  # type: ignore[type-var]
+    def restart(self, value: Any = None, /) -> Result:  # type: ignore[type-var]
         """Start the run again: ``return task.restart(value)``; see ``Task.restart``."""
-        return self._runtime.block_on(self._task.restart(value))
+        return self._runtime.block_on(self._task.restart(value))  # type: ignore[return-value]
 
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
         """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""

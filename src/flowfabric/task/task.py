@@ -48,6 +48,7 @@ from flowfabric.task.calls import (
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
+from flowfabric.task.calls.restarts import Result
 from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.calls.waitpoints import DEFAULT_EXPIRY, create_waitpoint
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
@@ -622,7 +623,7 @@ class Task(Claimed):
         """Answer a request as ``reply`` does, so that its caller gets ``RequestDeclined`` with the reason."""
         await replies.answer(self._runtime, request, reason, is_declined=True)
 
-    async def restart(self, value: Any = None, /) -> T:
+    async def restart(self, value: Any = None, /) -> Result:
         """Start the run again with a new input and an empty journal: ``return await task.restart(value)``.
 
         To everyone outside, it stays the same open run. The restart happens when the handler returns this
@@ -632,10 +633,10 @@ class Task(Claimed):
             value: the input, as for ``submit``. Use ``handler.bind(...)`` for several arguments.
 
         Raises:
-            InvalidInput: the call is inside a step or a branch, an attached child is open, or the input does
-                not fit or gives another lock or quota key.
+            InvalidInput: the call is inside a step or a branch, an attached child is open, another branch
+                is still handling a signal, or the input does not fit or gives another lock or quota key.
         """
-        return cast("T", await restarts.restart(self._runtime, value))
+        return cast("Result", await restarts.restart(self._runtime, value))
 
     async def wait_for_approval(
         self,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,12 +15,19 @@ from flowfabric.errors import InvalidInput
 from flowfabric.handlers import BoundCall, input_name_of
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.task.calls.steps import run_step
+from flowfabric.task.listeners import is_handler
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.handlers import Handler
-    from flowfabric.reruns.branches import Branch
     from flowfabric.task.runtime import Runtime
+
+    # A restart fits the handler's result type. Checkers infer nothing from `-> None`, hence the default.
+    Result = typing_extensions.TypeVar("Result", default=None)
+else:
+    Result = TypeVar("Result")
 
 STEP: Final = "task.restart"
 NOT_RETURNED: Final = "The handler has not returned the value of task.restart. Put `return` before the call."
@@ -29,13 +36,19 @@ NOT_RETURNED: Final = "The handler has not returned the value of task.restart. P
 async def restart(runtime: Runtime, value: Any) -> NextRound:
     """Implement ``Task.restart``."""
     journal, branch = runtime.journal, runtime.journal.branch()
-    if not _is_handler(branch):
+    if not is_handler(branch):
         raise InvalidInput(
             "task.restart was called inside a step or a branch. Return from it, and restart in the handler.",
             field="restart",
         )
     if runtime.next_round is not None:
         raise Fatal(NOT_RETURNED)
+    if runtime.listeners.is_busy:
+        raise InvalidInput(
+            "task.restart was called while another branch is still handling a signal, which the new input "
+            "would miss. Wait until that branch has ended or waits again, or cancel it.",
+            field="restart",
+        )
     following = _with_input(runtime, value)
 
     async def count_children() -> int:
@@ -43,8 +56,7 @@ async def restart(runtime: Runtime, value: Any) -> NextRound:
 
     # The input is fixed, so a signal that another branch received from now on would be lost.
     runtime.next_round = following
-    for listener in runtime.listeners:
-        listener.cancel()
+    runtime.listeners.cancel()
     try:
         if branch.gate is not None and branch.gate.code.branches:
             await runtime.run.deliver_cancellations(branch.gate)
@@ -54,11 +66,6 @@ async def restart(runtime: Runtime, value: Any) -> NextRound:
         runtime.next_round = None
     runtime.next_round = replace(following, ended_children=count)
     return runtime.next_round
-
-
-def _is_handler(branch: Branch) -> bool:
-    """Return whether the handler itself is calling: directly, from its thread, or in a rollback's re-run."""
-    return not branch.path and bool(branch.begun_by is None or branch.calling_thread or branch.is_member)
 
 
 def _with_input(runtime: Runtime, value: Any) -> NextRound:
@@ -94,19 +101,14 @@ def _require_same_keys(handler: Handler[..., Any], claim: ClaimedWork, data: byt
             )
 
 
-class Listening:
-    """A block in which the current asyncio task waits for a signal, so that a restart cancels it."""
-
-    def __init__(self, runtime: Runtime) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._runtime, self._task = runtime, task
-
-    async def __aenter__(self) -> None:
-        runtime = self._runtime
-        if runtime.next_round is not None and runtime.ending is None:
-            raise Fatal(NOT_RETURNED) if _is_handler(runtime.journal.branch()) else asyncio.CancelledError
-        runtime.listeners[self._task] = None
-
-    async def __aexit__(self, *_: object) -> None:
-        self._runtime.listeners.pop(self._task, None)
+def listening(runtime: Runtime) -> AbstractAsyncContextManager[None]:
+    """Return the block around a wait for a signal, through which a restart finds the waiting branch."""
+    branch, is_restarting = (
+        runtime.journal.branch(),
+        runtime.next_round is not None and runtime.ending is None,
+    )
+    if not is_handler(branch):
+        return runtime.listeners.waiting(branch, is_restarting=is_restarting)
+    if is_restarting:
+        raise Fatal(NOT_RETURNED)
+    return nullcontext()

@@ -41,7 +41,7 @@ from flowfabric.handlers.exceptions import mark_final
 from flowfabric.reruns.branches import current_members
 from flowfabric.reruns.calls import AFTER_SIGNALS
 from flowfabric.task.calls.questions import Question, current_round
-from flowfabric.task.calls.restarts import Listening
+from flowfabric.task.calls.restarts import listening
 from flowfabric.task.decoded import keep_payload
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
@@ -105,7 +105,7 @@ async def wait_for_signal(
         published = None if question and question.is_waitpoint_withdrawn else waitpoint
         return binding_for(published, own_id, key, schema, question.prompt if question else None)
 
-    async with Listening(runtime), journal.call(first) as call:
+    async with listening(runtime), journal.call(first) as call:
         wait = SignalWait(runtime, call, first, question)
         if question is not None:
             wait.waitpoints = (binding_at(wait.journal_key)[0],)
@@ -161,7 +161,7 @@ async def suspend(
     """Implement ``Task.suspend``."""
     journal = runtime.journal
     first = journal.next_key(name)
-    async with Listening(runtime), journal.call(first) as call:
+    async with listening(runtime), journal.call(first) as call:
         wait = SignalWait(runtime, call, first)
         if journal.find(wait.journal_key, Role.WAIT) is None:
             command = SuspendExecutionArgs(
