@@ -508,7 +508,7 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
 def _attached_rows(execution: Execution) -> set[IndexRow]:
     """Return the rows that list an unfinished execution under its budgets and its lock."""
     member, rows = execution.execution_id, set[IndexRow]()
-    if execution.policy is not None and execution.policy.budget_ids and not execution.is_undoing:
+    if execution.policy is not None and execution.policy.budget_ids and not execution.is_spared_by_budgets:
         rows |= {(ATTACHED, budget, execution.created_at, member) for budget in execution.policy.budget_ids}
     if execution.lock is not None:
         scope = locked_scope(execution.namespace, execution.lock.name, execution.execution_kind)

@@ -312,3 +312,98 @@ async def test_the_records_do_not_grow_with_the_rounds(ff, sim):
     assert not (await audit(sim.engine)).violations
     await run.signal("say", "bye")
     assert await run.result() == "kept"
+
+
+@pytest.mark.parametrize(("work_s", "outcome"), [(1, "['a']"), (100, "still handling a signal")])
+async def test_an_idle_listener_is_cancelled_and_a_busy_one_refuses_the_restart(ff, sim, work_s, outcome):
+    @ff.handler
+    async def job(task: Task, heard: list[str]):
+        async def listen():
+            while True:
+                await task.race(task.wait_for_signal("say"), task.wait_for_signal("other"))
+                await task.sleep(work_s)
+                heard.append("a")
+
+        if heard:
+            return heard
+        async with asyncio.TaskGroup() as group:
+            group.create_task(listen())
+            await task.sleep(10)
+            return await task.restart(heard)
+
+    run = await ff.submit(job, [])
+    await run.signal("say")
+    view = await run.wait()
+    assert outcome in (view.failure_reason or str(await run.result()))
+
+
+async def test_a_replay_frees_only_the_keys_of_the_signals_that_it_discards(ff, sim):
+    failed = []
+
+    @ff.handler
+    async def job(task: Task, heard: str):
+        word = (await task.wait_for_signal("say")).payload
+        await task.note(**{word: 1})
+        if word == "b":
+            await task.step("work", fail_once, failed, word)
+        return heard if word == "d" else await task.restart(heard + word)
+
+    run = await ff.submit(job, "")
+    for word in "abc":
+        await run.signal("say", word, idempotency_key=word)
+    await run.wait()
+    await run.replay(keep_journal=False)
+    for word in "abcbd":
+        await run.signal("say", word, idempotency_key=word)
+    assert (await run.result(), sorted(await run.notes())) == ("acb", list("abcd"))
+
+
+@pytest.mark.parametrize("cause", ["flow", "budget"])
+async def test_a_flow_and_a_budget_cancel_a_run_between_rounds(ff, sim, cause):
+    await ff.create_budget("money", hard={"cents": 5}, on_hard_limit="cancel")
+
+    @ff.handler(budgets=["money"])
+    async def job(task: Task, cents: int):
+        if cents:
+            return await task.report_usage(cents=cents)
+        await task.on_end("slow", task.sleep, 60)
+        return await task.restart(0)
+
+    flow = ff.flow("one")
+    member = flow.add(job, 0)
+    run = await ff.submit_flow(flow)
+    await sim.advance(10)
+    await (run.cancel() if cause == "flow" else ff.submit(job, 9))
+    await sim.advance(600)
+    assert await run.member(member).state() == "cancelled"
+
+
+async def test_a_replay_finishes_on_end_and_restarts_with_the_stored_state(ff, sim):
+    failed = []
+
+    @ff.handler(lock="door")
+    async def job(task: Task, left: int):
+        await task.set_state(count := (await task.state(int) or 0) + 1)
+        await task.with_options(retries=0).on_end("end", lambda: fail_once(failed, "end"))
+        return await task.restart(left - 1) if left else count
+
+    run = await ff.submit(job, 2)
+    assert (await run.wait()).failure_category == "rollback_failed"
+    await run.replay(keep_journal=True)
+    assert await run.result() == 3
+
+
+async def test_every_round_has_the_same_upstream_results(ff, sim):
+    @ff.handler(retries=1, backoff=60)
+    async def job(task: Task, seen: list):
+        if seen and not task.attempt:
+            raise ConnectionError
+        seen = [*seen, *(await task.inputs()).values()]
+        return seen if seen[1:] else await task.restart(seen)
+
+    flow = ff.flow("two")
+    last = flow.add(job, [], after=(first := flow.add("nap", 1)))
+    run = await ff.submit_flow(flow)
+    await sim.advance(10)
+    await run.member(first).replay(input=2)
+    assert await run.member(last).result() == [1, 1]

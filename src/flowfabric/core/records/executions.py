@@ -480,7 +480,7 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     has_result: bool = False
     journal_generation: int = 0
-    """The journal's number: the sum of ``mailbox_generation`` and ``restart_count``."""
+    """The journal's number: the sum of ``fresh_replay`` and ``restart_count``."""
     drift_count: int = 0
     """The number of the journal's calls that unchanged code has given other arguments."""
     first_drift: tuple[str, int] | None = None
@@ -659,7 +659,12 @@ class Execution(Record, rename=SHORT_NAMES):
 
     @property
     def mailbox_generation(self) -> int:
-        """The number of the latest replay that discarded the journal. A restart keeps the mailbox."""
+        """The number of the journal that began the mailbox. From the first restart on, the mailbox stays."""
+        return self.journal_generation if self.round is None else self.round.mailbox_generation
+
+    @property
+    def fresh_replay(self) -> int:
+        """The number of the latest replay that discarded the journal, or 0."""
         return self.journal_generation - self.restart_count
 
     @property
@@ -705,6 +710,11 @@ class Execution(Record, rename=SHORT_NAMES):
         Budgets never block such an execution.
         """
         return self.rollback is not None or (self.parent is not None and self.parent.compensation_depth > 0)
+
+    @property
+    def is_spared_by_budgets(self) -> bool:
+        """Whether no budget cancels the execution: it is undoing, and no further round follows."""
+        return self.is_undoing and (self.pending_restart is None or self.is_ending)
 
     @property
     def capabilities(self) -> tuple[str, ...]:
@@ -932,6 +942,8 @@ class Dedup(Record):
     value: bytes
     """The encoded reply. It may contain a waitpoint token, so ``repr`` omits it."""
     expires_at: int
+    sequence: int = 0
+    """The number of the signal whose idempotency key this is, if any."""
 
     @property
     def identity(self) -> str:

@@ -228,6 +228,8 @@ class Signal(RoundRecord):
     It is set if the signal answers that waitpoint's question, and is empty if the signal is not restricted to
     one waitpoint.
     """
+    journal_generation: int = 0
+    """The journal that has read the signal or, while it is unread, the one during which it arrived."""
 
     @property
     def identity(self) -> str:

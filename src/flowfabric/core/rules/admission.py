@@ -345,7 +345,7 @@ def _must_cancel_waiter(work: Work, execution: Execution, budget_id: str) -> boo
 def cancel_for_budget(work: Work, args: CancelForBudgetArgs) -> Settled:
     """Cancel an execution because one of its budgets has reached a hard limit."""
     execution = find_execution(work, args)
-    if execution is None or is_terminal(execution) or execution.is_undoing:
+    if execution is None or is_terminal(execution) or execution.is_spared_by_budgets:
         return Settled(action="gone")
     cancel(work, work.edit(execution), f"budget {args.budget_id} is spent", BUDGET_BREACHED)
     return Settled(action="cancelled")

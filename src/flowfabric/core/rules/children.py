@@ -722,4 +722,4 @@ def is_needed(parent: Execution, group: ChildGroup) -> bool:
 
 
 def _is_in_journal(parent: Execution, group: ChildGroup) -> bool:
-    return group.generation >= parent.mailbox_generation and group.last_round == parent.restart_count
+    return group.generation >= parent.fresh_replay and group.last_round == parent.restart_count

@@ -238,6 +238,7 @@ def _copy_mailbox(work: Work, original: Execution, fork: Execution, *, may_skip:
             execution_id=fork.execution_id,
             sequence=sequence,
             last_round=0,
+            journal_generation=0,
             waitpoint_id=mailbox.waitpoint_id,
             waitpoint_key=mailbox.waitpoint_key,
         )

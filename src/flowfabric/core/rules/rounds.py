@@ -30,7 +30,7 @@ from flowfabric.core.records import (
     Waitpoint,
 )
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.rules.shared.mailbox import MAILBOX, find_mailbox
+from flowfabric.core.rules.shared.mailbox import MAILBOX, find_mailbox, is_discarded
 from flowfabric.core.rules.shared.mailbox_pages import signals_in
 from flowfabric.core.rules.shared.shares import gather
 from flowfabric.core.rules.signals.deliver import dedup_identities
@@ -90,10 +90,12 @@ def _forget_signals(work: Work, execution: Execution, signals: list[Signal]) -> 
         else:
             work.remove(signal)
             done.append(signal)
-    done_ids = {one.signal_id.encode() for one in done}
+    linger_ms = {
+        one.signal_id.encode(): 0 if is_discarded(work, execution, one) else LINGER_MS for one in done
+    }
     for dedup in work.read_all(Dedup, [name for one in done for name in dedup_identities(execution, one)]):
-        if dedup is not None and dedup.value in done_ids:
-            work.edit(dedup).expires_at = min(dedup.expires_at, work.now + LINGER_MS)
+        if dedup is not None and dedup.value in linger_ms:
+            work.edit(dedup).expires_at = min(dedup.expires_at, work.now + linger_ms[dedup.value])
 
 
 def _is_kept(work: Work, execution: Execution, record: RoundRecord) -> bool:

@@ -268,7 +268,7 @@ def refuse_cancelled_flow(work: Work, execution: Execution) -> None:
 
 def cancels(flow: Flow, execution: Execution) -> bool:
     """Return whether the flow's cancellation policy covers this member. A rollback is never cancelled."""
-    if execution.rollback is not None:
+    if execution.is_ending:
         return False
     if flow.cancellation_policy == FlowCancellationPolicy.CANCEL_ALL:
         return True

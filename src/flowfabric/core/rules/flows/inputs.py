@@ -59,6 +59,7 @@ def fix_parent_results(work: Work, args: FixParentResultsArgs) -> ParentResults:
         and execution.flow_id is not None
         and fixed.attempt_count != execution.attempt_count
         and (args.last_recorded_at is None or args.last_recorded_at < fixed.read_at)
+        and (execution.round is None or execution.round.began_at < fixed.read_at)
     ):
         # An earlier attempt has read the inputs, but recorded nothing afterwards.
         fixed = None

@@ -34,7 +34,14 @@ def recall(work: Work, scope: str, dedup_key: str, digest: bytes | None = None) 
 
 
 def remember(
-    work: Work, scope: str, dedup_key: str, value: bytes, window_ms: int | None, *, digest: bytes = b""
+    work: Work,
+    scope: str,
+    dedup_key: str,
+    value: bytes,
+    window_ms: int | None,
+    *,
+    digest: bytes = b"",
+    sequence: int = 0,
 ) -> None:
     """Store a result under a deduplication key. The rule must have called ``recall`` for the key first.
 
@@ -46,6 +53,7 @@ def remember(
             dedup_key=dedup_key,
             digest=digest,
             value=value,
+            sequence=sequence,
             expires_at=FOREVER if window_ms is None else min(work.now + window_ms, SAFE_INTEGER_MAX),
         )
     )

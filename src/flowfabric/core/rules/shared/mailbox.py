@@ -6,7 +6,8 @@ Invariants:
 - If an execution ends during a wait, the signals that the wait received but did not use move to the mailbox.
   When an execution ends, it reports all signals left in its mailbox.
 - An answer sent to a question's waitpoint, or through a link, is never delivered to another waitpoint.
-- A restart keeps the mailbox, and so does a replay with the journal. Any other replay starts an empty one.
+- A restart keeps the mailbox, and so does a replay with the journal. Any other replay starts an empty one,
+  unless the execution has restarted, because its input then builds on signals whose keys must stay.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.conditions import Arrival, awaits
 from flowfabric.core.questions import is_approval
 from flowfabric.core.records import BufferedSignal, Signal, Waitpoint
-from flowfabric.core.rules.shared.mailbox_pages import count_by_name, remove_signal, signals_in
+from flowfabric.core.rules.shared.mailbox_pages import count_by_name, has_signal, remove_signal, signals_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -51,6 +52,14 @@ def find_mailbox(work: Work, execution: Execution) -> Waitpoint | None:
     """Return the execution's mailbox, read-only, or None. Most executions have no mailbox."""
     identity = mailbox_identity(execution.execution_id, execution.mailbox_generation)
     return (work.read if execution.has_mailbox else work.read_new)(Waitpoint, identity)
+
+
+def is_discarded(work: Work, execution: Execution, signal: Signal) -> bool:
+    """Return whether a replay of a restarted execution has discarded the journal that read a signal."""
+    if execution.round is None or signal.journal_generation not in execution.round.discarded_journals:
+        return False
+    mailbox = find_mailbox(work, execution)
+    return mailbox is None or not has_signal(work, mailbox, signal.sequence)
 
 
 def unread_names(mailbox: Waitpoint | None) -> tuple[str, ...]:
@@ -93,7 +102,7 @@ def take_from_mailbox(work: Work, execution: Execution, signal: BufferedSignal, 
     assert record is not None
     record = work.edit(record)
     record.waitpoint_id, record.waitpoint_key = waitpoint.waitpoint_id, waitpoint.waitpoint_key
-    record.last_round = execution.restart_count
+    record.last_round, record.journal_generation = execution.restart_count, execution.journal_generation
 
 
 def move_to_mailbox(

@@ -13,7 +13,7 @@ from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.core.events import Family
 from flowfabric.core.records import Execution, PendingRestart, PendingResult, Round
 from flowfabric.core.rules.shared.inputs import set_input
-from flowfabric.core.rules.shared.locks import keep_round_state
+from flowfabric.core.rules.shared.locks import keep_round_state, state_revision
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.transitions import (
     close_waitpoints,
@@ -33,7 +33,8 @@ RESTARTED: Final = "restarted"
 
 def begin_round(work: Work, execution: Execution, returned: CompleteExecutionArgs | PendingResult) -> None:
     """Start the next round. ``execution`` must be an editable copy, whose lease the caller releases."""
-    following, attempt, last = returned.next_round, execution.attempt, execution.round or Round()
+    following, attempt = returned.next_round, execution.attempt
+    last = execution.round or Round(mailbox_generation=execution.journal_generation)
     assert following is not None
     assert attempt is not None
     keep_round_state(work, execution, returned)
@@ -74,6 +75,9 @@ def begin_pending_round(work: Work, execution: Execution, restart: PendingRestar
     """Start the round that has waited for ``on_end`` functions; see ``begin_round``."""
     pending = work.read(PendingResult, execution.execution_id)
     assert pending is not None
+    if (use := execution.lock) is not None and execution.replay_count and not use.has_round_state:
+        # A failure of an `on_end` function may have released the lock since the round read its state.
+        execution.lock = replace(use, revision=state_revision(work, execution.namespace, use.name))
     begin_round(work, execution, pending)
     work.remove(pending)
     execution.deadline_at = restart.deadline_at

@@ -734,12 +734,16 @@ def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) ->
     if execution.lock is not None:
         request_again(work, execution, keep_journal=keep_journal)
     if not keep_journal:
+        if (latest := execution.round) is None:
+            execution.notes_version = 0
+        else:
+            discarded = (*latest.discarded_journals, execution.journal_generation)
+            execution.round = replace(latest, discarded_journals=discarded)
         execution.journal_generation = execution.replay_count + execution.restart_count
         if execution.forked_lock is not None:
             execution.forked_lock = replace(execution.forked_lock, revision=None, follows_state=False)
         if execution.version:
             execution.set_version(0)
-        execution.notes_version = 0
         execution.fixed_inputs = None
     start_at, execution.delayed_until = _replayed_start(work, execution), None
     make_runnable(work, execution, delay_blocker(work, start_at, BlockingReason.WAITING_FOR_DELAY))

@@ -66,7 +66,13 @@ from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.journal import satisfying_signals
 from flowfabric.core.rules.shared.fencing import check_lease, not_active
 from flowfabric.core.rules.shared.idempotency import recall, remember
-from flowfabric.core.rules.shared.mailbox import MAILBOX, mailbox_identity, open_mailbox, waitpoint_for
+from flowfabric.core.rules.shared.mailbox import (
+    MAILBOX,
+    is_discarded,
+    mailbox_identity,
+    open_mailbox,
+    waitpoint_for,
+)
 from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.replies import open_request, require_kept_reply
@@ -222,6 +228,8 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     work.load(*wait_keys(execution))
     incoming = _incoming(args)
     sender = mailbox_identity(args.execution_id, execution.mailbox_generation)
+    if args.idempotency_key and execution.round is not None and execution.round.discarded_journals:
+        _free_discarded_key(work, execution, f"{sender_dedup_scope(sender)}/{args.idempotency_key}")
     earlier = received_before(work, args.execution_id, sender, incoming)
     if earlier is not None:
         if earlier != args.signal_id and args.signal_category == REQUEST_CATEGORY:
@@ -246,6 +254,13 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     if schemas is not None:
         _require_declared(schemas, incoming, waitpoint, opened)
     return _accept(work, execution, waitpoint or open_mailbox(work, execution), incoming, sender)
+
+
+def _free_discarded_key(work: Work, execution: Execution, identity: str) -> None:
+    key = work.read(Dedup, identity)
+    signal = None if key is None else work.read(Signal, f"{execution.execution_id}/{key.sequence}")
+    if key is not None and signal is not None and is_discarded(work, execution, signal):
+        work.edit(key).expires_at = work.now
 
 
 def _declared_signals(work: Work, execution: Execution, args: SendSignalArgs) -> dict[str, str] | None:
@@ -462,7 +477,15 @@ def _accept(
     )
     if incoming.idempotency_key:
         scope, digest = sender_dedup_scope(key_holder), _content_digest(incoming)
-        remember(work, scope, incoming.idempotency_key, received_id, incoming.dedup_ttl_ms, digest=digest)
+        remember(
+            work,
+            scope,
+            incoming.idempotency_key,
+            received_id,
+            incoming.dedup_ttl_ms,
+            digest=digest,
+            sequence=sequence,
+        )
     if effect is SignalEffect.RESUME_CONDITION_SATISFIED:
         if is_approval(waitpoint):
             record_decision(work, execution, waitpoint)
@@ -613,6 +636,7 @@ def record_signal(
             idempotency_key=incoming.idempotency_key,
             created_at=incoming.created_at,
             last_round=execution.restart_count,
+            journal_generation=execution.journal_generation,
             only_for=incoming.only_for,
         )
     )

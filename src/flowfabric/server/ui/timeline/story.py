@@ -170,7 +170,7 @@ class Story:
 
     async def _unjournalled(self) -> list[Item]:
         """Return the waits and the tries that have no journal entry: open, abandoned and fatal ones."""
-        generation = self.execution.mailbox_generation
+        generation = self.execution.fresh_replay
         attempts = [attempt for attempt in self.attempts if attempt.generation >= generation]
         if not attempts:
             return []
