@@ -239,7 +239,8 @@ class Journal(Entries):
         if self.returned_failures is not None:
             self.returned_failures.note_call(handled)
         lease, is_unwinding = self.leased.lease, handled is not None and not isinstance(handled, Exception)
-        if is_unwinding and lease.phase is Phase.SUSPENDED and not lease.is_rehearsal:
+        is_own = is_unwinding and self.branch().framework is None  # Users cannot move a framework's call.
+        if is_own and lease.phase is Phase.SUSPENDED and not lease.is_rehearsal:
             lease.call_in_cleanup = lease.call_in_cleanup or name
 
     def peek_key(self, name: str) -> JournalKey:
