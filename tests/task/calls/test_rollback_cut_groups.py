@@ -9,7 +9,14 @@ import pytest
 
 from flowfabric import Fatal, FlowFabric, Task
 from flowfabric.stores.scan import all_events
+from flowfabric.task.calls import groups
 from tests.simulations import everywhere
+
+
+@pytest.fixture(autouse=True)
+def _late_cancellation(monkeypatch):
+    """A failed gather may also cancel its branch before that reaches the doubtful compensation."""
+    monkeypatch.setattr(groups, "POLL_S", 0.1)
 
 
 async def in_asyncio(*functions):
