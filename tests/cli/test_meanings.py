@@ -42,6 +42,7 @@ SHARED = {
     "--cursor": "where the output continues",
     "--delay": "the delay of the new runs",
     "--everywhere": "all namespaces",
+    "--timeout": "how long the command waits",
     "--execution": "the run whose events are printed",
     "--follow": "print events as they happen",
     "--idempotency-key": "the key that deduplicates what the command sends",

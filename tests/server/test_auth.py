@@ -37,6 +37,7 @@ def concrete(route: Route) -> str:
         "{bulk_id}": "0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22",
         "{flow_id}": "0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22",
         "{waitpoint_id}": "0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22",
+        "{signal_id}": "0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22",
         "{attempt_index}": "0",
         "{worker_id}": "w",
         "{key}": "order",

@@ -10,8 +10,10 @@ import httpx
 import msgspec
 import pytest
 
+from flowfabric.contracts import SendSignalArgs
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.packed import JSON, pack
+from flowfabric.contracts.replies import REQUEST_CATEGORY
 from flowfabric.contracts.schema import Form
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, auth, entry_for, make_app, routes
@@ -326,6 +328,10 @@ async def test_no_stream_or_long_poll_outlives_its_token(end, monkeypatch) -> No
     monkeypatch.setattr(auth, "RECHECK_MS", 100 if end == "expired" else HOUR_MS)
     async with walking(expiring, STRANGER) as walk, asyncio.timeout(20):
         await walk.sign_in("owner")
+        asked = {"execution_id": f"{{fp:7}}:{OTHERS}", "signal_id": OTHERS, "signal_name": "open"}
+        await walk.service.engine.execute(
+            SendSignalArgs(**asked, signal_category=REQUEST_CATEGORY), namespace="other"
+        )
         mark = (await walk.client.get("/v1/changes")).json()["mark"]
         lasting = [route for route in ROUTES if waits(route) or streams(route)]
         requests = {}
@@ -351,6 +357,8 @@ async def test_no_stream_or_long_poll_outlives_its_token(end, monkeypatch) -> No
             answer = await request
             if name == "POST /v1/runs":  # its caller has to learn that it was submitted
                 assert answer.status_code == 201
+            elif "/requests/" in name:  # likewise, that it was sent
+                assert answer.status_code == 202
             else:
                 assert "the token has expired" in answer.text, name
         assert (walk.service.live, walk.service.waiting) == (0, 0)
