@@ -13,7 +13,7 @@ from tests.pairs.judge import judge
 from tests.pairs.trial import Trial
 from tests.simulations import HttpSimulation
 
-STUCK_S = 180  # Simulating a wait of a year takes about 45 s on a cluster.
+STUCK_S = 60
 ROWS = [(feature.name, style) for feature in FEATURES.values() for style in feature.styles]
 
 
