@@ -1,4 +1,4 @@
-"""Requests, which are signals that expect a reply, and the reads of those who await a reply or a note."""
+"""Requests, which are signals that expect a reply, and the commands that read replies and notes."""
 
 from __future__ import annotations
 
