@@ -14,7 +14,6 @@ import inspect
 import random
 import re
 import subprocess
-import sys
 import threading
 import time
 import uuid
@@ -283,11 +282,7 @@ class HandlerRun:
             raise
 
     def returned(self, at, value):
-        # If a retry cancels the task for another failure, its `finally` is a further use of the name. The
-        # attributes of this object then count among the step's values, and they differ between runs.
-        is_cancelled = isinstance(sys.exception(), asyncio.CancelledError)
-        if not (is_cancelled and self.trial.before_outage is not None):
-            self.trial.returned.add(value.split("#")[0])
+        self.trial.returned.add(value.split("#")[0])
         return self.see(f"{at} step", self.own(at, value))
 
     async def work(self, at, fails=None, cleanup=False, noise=None, client=None) -> str:

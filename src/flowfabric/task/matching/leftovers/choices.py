@@ -130,7 +130,10 @@ class Chooser:
             for wanted in (digest, None) if may_vary else (digest,):
                 for one in alike.first_free(call.use[0], wanted):
                     # Another line, or the handling of another failure, is a further use of the name.
-                    is_other_use = not is_same_line or (call.error and one.error and call.cause != one.cause)
+                    # A cancelled task handles its cancellation, whichever failure has caused that.
+                    is_cancelled_again = call.use == one.use and call.error == one.error == "CancelledError"
+                    is_other_failure = call.error and one.error and call.cause != one.cause
+                    is_other_use = not is_same_line or (is_other_failure and not is_cancelled_again)
                     has_other_object = self._has_other_attributes(call, one)
                     if not (has_other_object and (is_other_use or not self._is_offered(one))):
                         yield Match(one, is_exact=wanted is not None and not has_other_object), alike
