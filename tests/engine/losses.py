@@ -32,4 +32,5 @@ async def losing(engine, partition=""):
             store._add_row(row)
     if not partition:
         store._frames = frames
+    store.era += 1
     engine.cache.clear()

@@ -111,6 +111,8 @@ async def test_a_signal_whose_receipt_was_lost_is_received_once(scene):
 
 WRITES = {
     "step": lambda task: task.step("one", int),
+    "large step": lambda task: task.step("one", lambda: "x" * 70_000),
+    "concurrent steps": lambda task: asyncio.gather(task.step("one", int), task.step("two", int)),
     "tags": lambda task: task.set_tags({"shop.paid": "yes"}),
     "waitpoint": lambda task: task.create_waitpoint("link"),
     "cost": lambda task: task.report_usage(tokens=3),

@@ -125,7 +125,7 @@ async def test_a_step_takes_one_commit_and_no_read(ff):
         for _ in range(ROUNDS):
             await task.step("step", ff.engine.store.next_round)
 
-    assert await finish(ff, steps) == ["commit journal lease_writes"]
+    assert await finish(ff, steps) == ["commit journal"]
 
 
 @pytest.mark.slow
@@ -139,9 +139,9 @@ async def test_a_step_and_a_sleep_take_three_commits(ff, is_resident):
     await finish(ff, rounds, **(EVERY_RUN if is_resident else {}))
     # On a busy machine a sleep may be over before its commit, which makes another kind of round.
     commits = [
-        "commit journal lease_writes",
+        "commit journal",
         "clock",
-        "commit execution journal lease_writes",
+        "commit execution journal",
         "commit execution",
     ]
     reads = [] if is_resident else ["index journal", "load execution"]
@@ -175,6 +175,6 @@ async def test_a_signal_and_a_step_take_four_commits(ff, has_mailbox):
         "commit dedup execution journal signal suspension waitpoint",
         "load journal",
         "commit execution",
-        "commit journal lease_writes",
-        "commit execution lease_writes suspension waitpoint",
+        "commit journal",
+        "commit execution suspension waitpoint",
     ]

@@ -113,6 +113,15 @@ WriteRanges: TypeAlias = tuple[tuple[Amount, Amount], ...]
 """Numbers of writes under one lease, as sorted, inclusive ranges."""
 
 
+class AcknowledgedEntry(Value):
+    """A journal entry that the store has acknowledged under a lease, and the store's era at that time."""
+
+    name: Name
+    ordinal: Amount
+    recorded_at: TimestampMs
+    era: Amount
+
+
 class FenceWrites(Value):
     """The writes under a lease that a command relies on, and the command's own number among them."""
 
@@ -122,6 +131,14 @@ class FenceWrites(Value):
     """The command's number, counted from 1 by the holder, or 0 if no later command relies on this one."""
     oldest_open: Amount = 0
     """The lowest number that still waits for an answer, which may be the command's own."""
+    entry: AcknowledgedEntry | None = None
+    """The latest entry that was acknowledged with an era. It is checked like the numbers."""
+    accepts_era: bool = False
+    """Whether the store may answer a new journal entry with its era, instead of storing ``number``.
+
+    The holder then names that entry in its fences, in place of the previous one. So it may set this only
+    while no other write waits for an answer.
+    """
 
 
 class LeaseFence(Value, omit_defaults=True):

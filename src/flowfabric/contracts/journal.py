@@ -191,6 +191,8 @@ class StepRecorded(Outcome, tag="Recorded"):
     entry: JournalEntry
     must_stop: bool = False
     """Whether the handler must stop so that a pending rollback can start."""
+    era: Amount = 0
+    """The store's era, if the entry stands for the write's number; see ``FenceWrites.accepts_era``."""
 
 
 RecordStepResult: TypeAlias = StepRecorded

@@ -122,12 +122,24 @@ class Cache(Protocol):
 class WorkingSet:
     """The records of one batch, both as loaded and as changed by the batch's commands."""
 
-    __slots__ = ("_assumes", "_cache", "_snapshot", "current", "loaded", "now", "unverified", "versions")
+    __slots__ = (
+        "_assumes",
+        "_cache",
+        "_snapshot",
+        "current",
+        "era",
+        "loaded",
+        "now",
+        "unverified",
+        "versions",
+    )
 
     def __init__(self, cache: Cache | None = None) -> None:
         self._cache = cache
         self._assumes = True
         self.now = 0
+        self.era = 0
+        """The era that the batch's shard has last reported, or 0 if it is unknown; see ``Commit.era``."""
         self.unverified: set[Key] = set()
         """The keys of the records that were taken from the cache or assumed to be absent.
 
@@ -207,12 +219,14 @@ class Work:
         "_set",
         "appends",
         "envelope",
+        "era",
         "events",
         "is_new_work",
         "now",
         "presented_lease_id",
         "presented_writes",
         "reads",
+        "relies_on_era",
         "trims",
         "unchecked",
         "unfrozen",
@@ -223,6 +237,9 @@ class Work:
         self._set = working_set
         self.envelope = envelope
         self.now = working_set.now
+        self.era = working_set.era
+        self.relies_on_era = False
+        """Whether the result is valid only if a commit confirms ``era``."""
         self.is_new_work = False
         """Whether a store at its memory limit refuses these changes. The engine sets it after the rule."""
         self.presented_lease_id = ""

@@ -246,6 +246,7 @@ class Batcher:
         try:
             while batch:
                 async with self._deciding[shard]:
+                    working_set.era = cache.eras.get(shard, 0)
                     slow = await try_to_decide(store, batch, working_set, cache, BATCH_LOADS_MAX)
                     decided, earlier = batch, list[outbox.Entry]()
                     if not slow and self.dispatches and outbox.has_local_work(working_set):
@@ -415,6 +416,7 @@ class Batcher:
                 if isinstance(conflict, Held):
                     mark_blocked(batch, conflict)
             else:
+                self._cache.eras[shard] = commit.reported_era
                 if self._observer is not None:
                     self._observer.committed(len(batch), time.perf_counter() - began)
                 break

@@ -37,7 +37,7 @@ from flowfabric.core.records import (
 )
 from flowfabric.engine.shares import ConflictTracker
 from flowfabric.engine.sizes import payload_bytes
-from flowfabric.stores.base import SMALL_BYTES_MAX
+from flowfabric.stores.base import ERA, SMALL_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
@@ -67,6 +67,8 @@ class RecordCache:
         self.in_flight: dict[Key, asyncio.Event] = {}
         """The keys being committed, each with an event that is set when its commit ends."""
         self.escrow = ConflictTracker()
+        self.eras: dict[int, int] = {}
+        """The era that each shard has reported with its latest commit."""
 
     def recall(self, key: Key) -> tuple[int, Record | None] | None:
         """Return a record's cached version and value, or None if it has to be loaded."""
@@ -153,6 +155,9 @@ class RecordCache:
 
     def invalidate(self, keys: Collection[Key]) -> None:
         """Drop records that another process has changed, and stop caching them for a while."""
+        if ERA in keys:
+            self.clear()  # Any record may have been lost.
+            return
         self.escrow.note_conflict(keys)
         now = time.monotonic()
         if len(self._shared) > RECORDS_MAX:
@@ -188,6 +193,7 @@ class RecordCache:
     def clear(self) -> None:
         self._records.clear()
         self._shared.clear()
+        self.eras.clear()
 
 
 def _is_split(record: Record | None) -> bool:

@@ -14,7 +14,7 @@ from flowfabric.core.indexes import index_rows
 from flowfabric.core.records import Execution, Key, LastRequest, Payload, Record
 from flowfabric.core.registry import NOT_IDEMPOTENT
 from flowfabric.core.rules.shared.fencing import count_write
-from flowfabric.stores.base import Change, Commit
+from flowfabric.stores.base import ERA, Change, Commit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -111,6 +111,8 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
         final |= work.writes
         read |= work.reads
         commit.has_new_work |= work.is_new_work
+        if work.relies_on_era:
+            commit.era = work.era
         commit.events += work.events
         commit.appends += work.appends
         # Keep only the last trim request for each stream, since it accounts for all earlier appends.
@@ -152,6 +154,7 @@ def affected_by(keys: frozenset[Key], works: Sequence[Work]) -> list[bool]:
     affected = []
     for work in works:
         touched = not keys.isdisjoint(work.reads) or not undone.isdisjoint(work.seen)
+        touched |= work.relies_on_era and ERA in keys
         if touched:
             undone |= work.writes.keys()
         affected.append(touched)

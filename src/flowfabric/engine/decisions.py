@@ -172,9 +172,11 @@ async def load(
         working_set.put_loaded(loaded.now, loaded.rows)
 
 
-def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
+def run_rule(request: Request, working_set: WorkingSet, *, trusts_era: bool = True) -> Collection[Key]:
     """Run one command's rule, and return the keys of any records that it still needs."""
     work = request.work = Work(working_set, request.envelope)
+    if not trusts_era:
+        work.era = 0
     try:
         request.answer = apply_rule(request.rule, request.command, request.subject, work)
     except Missing as missing:
@@ -182,6 +184,8 @@ def run_rule(request: Request, working_set: WorkingSet) -> Collection[Key]:
     except Exception as refusal:  # noqa: BLE001 - a faulty rule must not fail the other commands of the batch
         work.discard()
         request.answer = refusal
+    if work.relies_on_era and not work.changed:  # Only a commit would confirm the era.
+        return run_rule(request, working_set, trusts_era=False)
     if type(request.command) in SUBMITTING:
         work.is_new_work = is_new_work(request.command, work, working_set)
     working_set.absorb(work)

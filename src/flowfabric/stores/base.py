@@ -35,6 +35,8 @@ SMALL_BYTES_MAX: Final = 8_192
 """The maximum size of a payload that may be prefetched or cached."""
 ROWS_RESERVED_MS: Final = 250
 BEFORE_ALL_ROWS: Final = (-(2**63), "")
+ERA: Final = "era/"
+"""The key by which a ``Conflict`` says that ``Commit.era`` is over. No record has it."""
 
 
 class Loaded(msgspec.Struct, gc=False):
@@ -90,6 +92,14 @@ class Commit(msgspec.Struct, gc=False):
     """The results of the queue reads in ``takes``. The store fills in this list."""
     has_new_work: bool = False
     """Whether a store at its memory limit refuses the commit; see ``engine/new_work.py``."""
+    era: int = 0
+    """The era that the commit's shard must be in, or 0 for any. It is compared like a record's version.
+
+    An era is a positive number below 2**53. It changes whenever the shard may have lost commits, and never
+    returns. A store that cannot tell reports none, and each step then writes one more record.
+    """
+    reported_era: int = 0
+    """The shard's era, which the store fills in. If it is out of date, the next commit conflicts."""
 
 
 class Conflict(Exception):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from flowfabric.core.events import Event, Family, StoredEvent
 from flowfabric.core.records import Key, encode_record
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Commit, Conflict, Durability, Loaded, is_owned, key_order, loaded_row
+from flowfabric.stores.base import ERA, Commit, Conflict, Durability, Loaded, is_owned, key_order, loaded_row
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.keys import owned_bounds, stored_prefix_bounds
 
@@ -46,6 +46,8 @@ class MemoryStore:
         self.clock_offset_ms = 0
         self._mark_ms = 0
         self._last_commit = 0
+        self.era = 1
+        """The store loses no commits. A test that undoes some must raise this number."""
 
     async def open(self) -> Durability:
         return await self.attest()
@@ -82,6 +84,7 @@ class MemoryStore:
 
     async def commit(self, commit: Commit) -> int:
         self._compare_versions(commit)
+        commit.reported_era = self.era
         # A record's version is the number of the commit that wrote it, so a version is never reused when a
         # record is deleted and recreated.
         self._last_commit += 1
@@ -106,6 +109,8 @@ class MemoryStore:
     def _compare_versions(self, commit: Commit) -> None:
         expected = [(change.key, change.version) for change in commit.changes] + commit.relied_on
         changed = [key for key, version in expected if self._records.get(key, (0, b""))[0] != version]
+        if commit.era not in (0, self.era):
+            changed.append(ERA)
         if changed:
             raise Conflict(frozenset(changed))
 

@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 
 from flowfabric import errors
-from flowfabric.stores.urls import apply_migrations, pending_migrations
+from flowfabric.stores.urls import apply_migrations, pending_migrations, store_for
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.library import library
+from flowfabric.stores.valkey.upgrade import FORMAT_4_LIBRARY
 from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
+from tests.stores.formats import lower
 from tests.valkey import Cluster, Server, prefix_of
 
 pytestmark = pytest.mark.server
@@ -80,6 +82,23 @@ async def test_a_worker_without_the_functions_advises_migrating_as_a_privileged_
 ) -> None:
     with pytest.raises(errors.StoreUnusable, match="Run `flowfabric migrate` as a user who may"):
         await spare.store(tmp_path, **WORKER).open()
+
+
+async def test_a_worker_reads_an_earlier_format_with_its_functions(spare, tmp_path):
+    url = spare.url(prefix=prefix_of(tmp_path))
+    store = store_for(url)
+    await store.open()
+    await store.close()
+    await lower(url, 4)
+    spare.ask("FUNCTION", "FLUSH")
+    store = ValkeyStore(spare.store(tmp_path, **WORKER).settings, upgrade=False)
+    with pytest.raises(errors.StoreUnusable, match="lacks the functions"):
+        await store.open()
+    spare.ask("FUNCTION", "LOAD", library().source.replace(library().digest, FORMAT_4_LIBRARY.digest))
+    await store.open()
+    assert await store.index_scopes("eligible", "") == await store.list_owned("run") == []
+    assert await store.read_events(await store.last_event()) == []
+    await store.close()
 
 
 def test_a_deployer_loads_the_functions(spare: Server, tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.roles import Role, checked_role
 from flowfabric.core.rules.call_reports import report_calls
 from flowfabric.core.rules.rollback.children import report_compensations
-from flowfabric.core.rules.shared.fencing import check_lease, fenced, is_stopping
+from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.locks import note_use_of_state
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
@@ -61,6 +61,8 @@ TIMED_OUT: Final = "timed_out"
 """The prefix of the close reason of a suspension that timed out."""
 GIVEN_UP: Final = "given_up"
 """The close reason of a waitpoint that the handler has stopped waiting on."""
+NAMED_BYTES_MAX: Final = 65_536
+"""The size of the largest value whose entry a fence may name. Commands that commit nothing load the entry."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _encode_json = msgspec.json.Encoder().encode
@@ -128,7 +130,7 @@ def _record(
     if attempt.attempt_index != args.attempt_index:
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)
     role = checked_role(args.role, kind)
-    entry = _entry_at(work, execution, args.name, args.ordinal)
+    entry, era = _entry_at(work, execution, args.name, args.ordinal), 0
     if entry is None or (failed_try and entry.failed_try and failed_try.omitted > entry.failed_try.omitted):
         step, sleep = (args, None) if isinstance(args, RecordStepArgs) else (None, args)
         ended_at = max(work.now - step.age_ms, lease.acquired_at) if step and step.age_ms else work.now
@@ -167,6 +169,8 @@ def _record(
             work.edit(execution).has_unchecked_input = False
         if execution.lost_leases and entry.process is None:
             reset_lost_leases(work.edit(execution))
+        if failed_try is None and len(value or b"") <= NAMED_BYTES_MAX:
+            era = acknowledge_by_era(work)
     elif entry.kind != kind or (role and entry.role and entry.role != role):
         raise errors.JournalMismatch(
             name=args.name,
@@ -174,7 +178,7 @@ def _record(
             recorded_kind=entry.role or entry.kind,
             requested_kind=role or kind,
         )
-    return StepRecorded(entry=journal_entry(entry), must_stop=must_stop)
+    return StepRecorded(entry=journal_entry(entry), must_stop=must_stop, era=era)
 
 
 def _count_compensation(work: Work, execution: Execution, entry: JournalRecord) -> None:

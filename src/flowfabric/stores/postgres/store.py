@@ -23,7 +23,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.work import Frame
-from flowfabric.stores.base import Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
+from flowfabric.stores.base import ERA, Conflict, Held, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_keys, stored_prefix_bounds
@@ -138,6 +138,7 @@ class PostgresStore(PackedLog):
         self._commit_permits = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._pending = PendingCommits(self._connections, self._statements)
         self._suspects = Suspects()
+        self._era = 0
         self._opening = False
         self._created_at: str | None = None
 
@@ -396,9 +397,14 @@ class PostgresStore(PackedLog):
         )
         async with self._commit_permits:
             (row,) = await self._commit_with_retry(values)
-        conflicts, held, mark_ms, offset_ms, clock_ms, version, has_notified = row
+        conflicts, held, mark_ms, offset_ms, clock_ms, version, has_notified, *era = row
         if notify is not None and not has_notified:
             changes.withdraw_notification()
+        if conflicts == []:
+            self._era = 0
+            self.statistics.conflicts += 1
+            raise Conflict(frozenset({ERA}))
+        commit.reported_era = self._era = era[0] if era else self._era
         if conflicts or held:
             self.statistics.conflicts += 1
             keys = frozenset(map(restored_key, conflicts or held))
@@ -420,14 +426,15 @@ class PostgresStore(PackedLog):
 
     async def _commit_with_retry(self, values: list[Any]) -> list[Any]:
         """Send a commit, retrying after a serialisation failure or a deadlock."""
+        sql = self._statements.write_commit if self._era else self._statements.write_commit_and_read_era
         for _ in range(SENDS_MAX - 1):
             try:
-                return await self._fetch(self._statements.write_commit, values)
+                return await self._fetch(sql, values)
             except errors.StoreError as error:
                 if error.__cause__ is None or not is_retryable(error.__cause__):
                     raise
             self.statistics.resends += 1
-        return await self._fetch(self._statements.write_commit, values)
+        return await self._fetch(sql, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         if self._format < STORE_FORMAT:

@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,7 +27,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeVar
 import msgspec
 
 from flowfabric import errors
-from flowfabric.stores.base import Conflict, Loaded, Take, Taken
+from flowfabric.stores.base import ERA, Conflict, Loaded, Take, Taken
 from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.log import PackedLog, Rewrite
@@ -127,7 +128,7 @@ class SqliteStore(PackedLog):
         self._commit_thread: ThreadPoolExecutor | None = None
         self._scan_thread: ThreadPoolExecutor | None = None
         self._committing = False
-        self._data_version = 0
+        self._data_version = self._era_base = 0
         self._notices = Notices()
         self._last_seen = 0
         """The number of the commit up to which all notices have been read."""
@@ -145,6 +146,7 @@ class SqliteStore(PackedLog):
             self._data_version = _data_version(self._file.writer)
             self._notices, self._last_seen = Notices(), records.read_state(self._file.writer).last_commit
             self._statistics = Statistics()
+            self._era_base = 2**32 + int.from_bytes(os.urandom(6))
             return self._file.durability
 
     async def attest(self) -> Durability:
@@ -368,6 +370,12 @@ class SqliteStore(PackedLog):
         writes, notice = writes_of(commit), self._notices.format(notice_of(commit))
 
         def write(connection: Connection) -> int:
+            # A file loses commits only while it is closed, or through SQLite's own restore, which counts
+            # as a change of the schema.
+            ((schema_version,),) = connection.rows("PRAGMA schema_version")
+            commit.reported_era = self._era_base + schema_version
+            if commit.era not in (0, commit.reported_era):
+                raise Conflict(frozenset({ERA}))
             number = records.apply_commit(connection, commit, self.clock, writes, notice)
             commit.taken = [queues.read_rows(connection, take) for take in commit.takes]
             return number

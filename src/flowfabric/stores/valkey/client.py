@@ -43,6 +43,7 @@ class Client:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
+        self.library = library()
         self.reloads = 0
         """The number of times the Lua library was reloaded because a server had lost it."""
         self.redirects = 0
@@ -52,7 +53,7 @@ class Client:
 
     def open(self) -> None:
         """Allow commands to be sent. Connections are opened on demand."""
-        self._open = True
+        self._open, self.library = True, library()
 
     def close(self) -> None:
         """Close all connections."""
@@ -136,7 +137,7 @@ class Client:
         Raises:
             StoreError: the server rejected a required command or is unreachable.
         """
-        call = ("FCALL", library().function(function), len(keys), *keys, *arguments)
+        call = ("FCALL", self.library.function(function), len(keys), *keys, *arguments)
         replies = await self._send_with_library(slot, (call, *then, *optional), Use.WRITING)
         if any(isinstance(reply, ReplyError) for reply in replies):
             return checked(replies[: 1 + len(then)], self.settings.label)
@@ -165,7 +166,7 @@ class Client:
             StoreError: a primary lacks the library and refuses to load it.
         """
         self._require_open()
-        load: Command = ("FUNCTION", "LOAD", library().source)
+        load: Command = ("FUNCTION", "LOAD", self.library.source)
         for server in await self._servers.primaries():
             [reply] = await server.send([load], Use.WRITING)
             if not isinstance(reply, ReplyError) or LIBRARY_EXISTS in str(reply):
@@ -181,7 +182,7 @@ class Client:
             )
 
     async def _has_library(self, server: Server) -> bool:
-        replies = await server.send([("FUNCTION", "LIST", "LIBRARYNAME", library().name)])
+        replies = await server.send([("FUNCTION", "LIST", "LIBRARYNAME", self.library.name)])
         return bool(checked(replies, server.settings.label)[0])
 
     async def has_library(self) -> bool:
@@ -190,7 +191,7 @@ class Client:
         Raises:
             StoreError: a primary rejected the query or is unreachable.
         """
-        results = await self.read_everywhere(("FUNCTION", "LIST", "LIBRARYNAME", library().name))
+        results = await self.read_everywhere(("FUNCTION", "LIST", "LIBRARYNAME", self.library.name))
         return all(replies[0] for _, replies in results)
 
     async def listen(

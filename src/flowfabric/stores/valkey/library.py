@@ -38,16 +38,14 @@ class Library(msgspec.Struct, frozen=True):
         """Return the server-side name of a library function."""
         return f"ff_{name}_{self.digest}"
 
+    def list_scopes(self, index: str, bounds: Range, limit: int) -> Command:
+        """Build the command that lists the scopes of an index that have rows within ``bounds``."""
+        return ("FCALL_RO", self.function("list_scopes"), 1, index, bounds.start, bounds.end, limit)
 
-def list_scopes(index: str, bounds: Range, limit: int) -> Command:
-    """Build the command that lists an index's scopes (groups of rows) that have rows within ``bounds``."""
-    return ("FCALL_RO", library().function("list_scopes"), 1, index, bounds.start, bounds.end, limit)
-
-
-def read_snapshot(indexes: list[str], bounds: Range, limit: int) -> Command:
-    """Build the command that reads the rows within ``bounds`` of several indexes at one instant."""
-    function = library().function("read_snapshot")
-    return ("FCALL_RO", function, len(indexes), *indexes, bounds.start, bounds.end, limit)
+    def read_snapshot(self, indexes: list[str], bounds: Range, limit: int) -> Command:
+        """Build the command that reads the rows within ``bounds`` of several indexes at one instant."""
+        function = self.function("read_snapshot")
+        return ("FCALL_RO", function, len(indexes), *indexes, bounds.start, bounds.end, limit)
 
 
 @cache

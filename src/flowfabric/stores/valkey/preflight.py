@@ -28,6 +28,7 @@ from flowfabric.stores.valkey.upgrade import (
     mark_shards,
     move_state,
     upgrade,
+    use_format_4_library,
 )
 from flowfabric.util.addresses import is_loopback
 
@@ -198,8 +199,12 @@ async def prepare(
         StoreError: a server rejected a command.
     """
     settings = client.settings
-    await client.load_library()
     stored = await _read_layout(client)
+    try:
+        await client.load_library()
+    except (errors.StoreUnusable, errors.StoreFull):
+        if may_upgrade or stored is None or stored.layout == LAYOUT or not await use_format_4_library(client):
+            raise
     if stored is None:
         # Write only if the store is new. A server that is out of memory rejects writes, but an existing store
         # must still open on it so that running work can finish.

@@ -51,6 +51,7 @@ class Plan(msgspec.Struct, kw_only=True):
     """
 
     versions: list[int]
+    era: int
     written: int
     sets: list[tuple[str, str, list[str]]]
     """The sorted set updates: ZADD or ZREM, the key, and the members without their common prefix."""
@@ -115,6 +116,7 @@ def commit_call(
         data += (entry.data, encode(entry.topics))
     plan = Plan(
         versions=list(versions.values()),
+        era=commit.era,
         written=len(written),
         sets=sets,
         frames=frames,

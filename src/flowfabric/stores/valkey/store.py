@@ -21,7 +21,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.core.records import RECORD_TYPES, kind_of
-from flowfabric.stores.base import Conflict, Loaded, Take, Taken, is_owned, take_beside
+from flowfabric.stores.base import ERA, Conflict, Loaded, Take, Taken, is_owned, take_beside
 from flowfabric.stores.clock import ServerTime, StoreClock
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.keys import owned_bounds, restored_key, stored_key, stored_prefix_bounds
@@ -40,7 +40,6 @@ from flowfabric.stores.valkey.keys import (
     scopes_range,
     text_range,
 )
-from flowfabric.stores.valkey.library import library, list_scopes, read_snapshot
 from flowfabric.stores.valkey.notifications import ChangeListener
 from flowfabric.stores.valkey.preflight import DEFAULT_LEVEL, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
@@ -238,7 +237,7 @@ class ValkeyStore(PackedLog):
         bounds = scopes_range(prefix, None)
         replies = await self._read_each(
             self._shards.within(prefix),
-            lambda shard: read_snapshot(list(map(shard.index, indexes)), bounds, limit),
+            lambda shard: self._client.library.read_snapshot(list(map(shard.index, indexes)), bounds, limit),
         )
         rows = (
             (index, stored.partition(SCOPE_END)[0].decode(), *row_of(stored))
@@ -260,7 +259,8 @@ class ValkeyStore(PackedLog):
     ) -> list[str]:
         bounds = scopes_range(prefix, after)
         pages = await self._read_each(
-            self._shards.within(prefix), lambda shard: list_scopes(shard.index(index), bounds, limit)
+            self._shards.within(prefix),
+            lambda shard: self._client.library.list_scopes(shard.index(index), bounds, limit),
         )
         return [scope.decode() for scope in sorted({scope for part in pages for scope in part})[:limit]]
 
@@ -312,7 +312,7 @@ class ValkeyStore(PackedLog):
 
         def call(shard: Keys) -> Command:
             ranges = [text_range(*owned_bounds(identity), None) for identity in by_shard[shard]]
-            head = ("FCALL_RO", library().function("read_ranges"), len(RECORD_TYPES))
+            head = ("FCALL_RO", self._client.library.function("read_ranges"), len(RECORD_TYPES))
             bounds = [bound for key_range in ranges for bound in (key_range.start, key_range.end)]
             return *head, *map(shard.listing, RECORD_TYPES), limit, *bounds
 
@@ -341,7 +341,7 @@ class ValkeyStore(PackedLog):
 
     async def read_entries(self, topics: list[str] | None, after: int, limit: int) -> list[tuple[int, bytes]]:
         await self._open_relay().settle()
-        home, function = self._shards.home, library().function("read_entries")
+        home, function = self._shards.home, self._client.library.function("read_entries")
         reading: Command = (
             "FCALL_RO",
             function,
@@ -359,7 +359,9 @@ class ValkeyStore(PackedLog):
     async def last_event(self) -> int:
         await self._open_relay().settle()
         home = self._shards.home
-        [last] = await self._read(home, ("FCALL_RO", library().function("last_event"), 1, home.state))
+        [last] = await self._read(
+            home, ("FCALL_RO", self._client.library.function("last_event"), 1, home.state)
+        )
         if last is None:
             # A failover has happened. Advance the event counter, so that no cursor issued by the former
             # primary is ahead of the log.
@@ -418,29 +420,26 @@ class ValkeyStore(PackedLog):
         if self._shards.is_earlier_format:
             raise needs_upgrade(self.settings.label)
         if commit.takes and (self.settings.cluster or not self._shards.is_single):
-            writing = self._write(msgspec.structs.replace(commit, takes=[]))
-            return await take_beside(commit, writing, self.take(commit.takes))
-        return await self._write(commit)
+            return await take_beside(commit, self._write(commit, []), self.take(commit.takes))
+        return await self._write(commit, commit.takes)
 
-    async def _write(self, commit: Commit) -> int:
+    async def _write(self, commit: Commit, takes: list[Take]) -> int:
         changes = self._open_changes()
         shard = self._commit_shard(commit)
         is_unsharded = self._shards.is_single
-        if not is_unsharded:
-            commit = await self._compare_elsewhere(shard, commit)
         function, keys, arguments = records.commit_call(
-            commit,
+            commit if is_unsharded else await self._compare_elsewhere(shard, commit),
             shard,
             self.settings,
             self.clock,
             changes.notices.format(notice_of(commit)),
             logs=is_unsharded,
         )
-        takes = [queues.take_call(shard, take) for take in commit.takes]
+        reads = [queues.take_call(shard, take) for take in takes]
         wait = wait_commands(self.settings)
         try:
             [done, *answer], *replies = await self._client.invoke(
-                shard.slot, function, keys, arguments, *wait, optional=takes
+                shard.slot, function, keys, arguments, *wait, optional=reads
             )
         except errors.StoreFull as error:
             if commit.has_new_work and str(error.__cause__).startswith(OUT_OF_MEMORY):
@@ -449,11 +448,13 @@ class ValkeyStore(PackedLog):
             raise
         if not done:
             self.statistics.conflicts += 1
+            if not answer:
+                raise Conflict(frozenset({ERA}))
             changed = {keys[number - 1] for number in answer}
             raise Conflict(frozenset(key for key in _compared(commit) if shard.record(key) in changed))
         self.statistics.commits += 1
         changes.committed()
-        mark_ms, offset_ms, clock_ms, version, outbox_position = (int(number) for number in answer)
+        mark_ms, offset_ms, clock_ms, version, outbox_position, commit.reported_era = map(int, answer)
         self._mark_ms = self.clock.read(max(mark_ms, self._mark_ms), offset_ms, server_ms=clock_ms)
         self._server_time.update(self._mark_ms, offset_ms, clock_ms)
         if commit.events:

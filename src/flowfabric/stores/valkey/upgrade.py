@@ -17,6 +17,7 @@ from flowfabric.core.events import Family
 from flowfabric.core.indexes import DUE_EXECUTION, FLOW_RETENTION, RETENTION
 from flowfabric.stores.log import topics_of, unpack
 from flowfabric.stores.valkey.keys import STATE, row_member, scope_range
+from flowfabric.stores.valkey.library import Library
 from flowfabric.stores.valkey.records import Argument, encode, entry_number
 
 if TYPE_CHECKING:
@@ -59,6 +60,16 @@ async def move_state(client: Client, shard: Keys) -> None:
         await client.invoke(shard.slot, "move_state", [format_3_state, shard.tag + name], [])
     for older, newer in pairwise(STATES):
         await client.invoke(shard.slot, "retire_state", [shard.tag + newer, shard.tag + older], [LAYOUT])
+
+
+FORMAT_4_LIBRARY: Final = Library(digest="2fd8e004ffd4", source="")
+"""The library of formats 3 and 4, whose reading functions equal the current ones."""
+
+
+async def use_format_4_library(client: Client) -> bool:
+    """Let a client that cannot load functions read with the earlier ones, and return whether they exist."""
+    client.library = FORMAT_4_LIBRARY
+    return await client.has_library()
 
 
 async def upgrade(client: Client, shards: Shards, layout: int) -> None:

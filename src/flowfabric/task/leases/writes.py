@@ -10,8 +10,8 @@ from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.budgets import ReportUsageArgs
 from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
-from flowfabric.contracts.ids import FenceWrites
-from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
+from flowfabric.contracts.ids import AcknowledgedEntry, FenceWrites
+from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs, StepRecorded
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.questions import RequestApprovalArgs
 from flowfabric.contracts.replies import WriteReplyArgs
@@ -52,7 +52,13 @@ IN_OTHER_PARTITION: Final = frozenset({ReportUsageArgs, ReserveUsageArgs})
 
 
 class WriteCount:
-    """Numbers the writes under one lease, and keeps the numbers of those that the store has acknowledged."""
+    """Numbers the writes under one lease, and keeps the proof of those that the store has acknowledged.
+
+    The store checks a fence in the commit of its write, so a stored write proves all that its fence lists.
+    """
+
+    _entry: AcknowledgedEntry | None = None
+    """The latest entry that the store has acknowledged with an era, unless a later write proves it."""
 
     def __init__(self) -> None:
         self._acknowledged: WriteRanges = ()
@@ -65,25 +71,38 @@ class WriteCount:
         if type(command) not in NUMBERED:
             return self.checking(command), None
         self._latest += 1
-        self._open[self._latest] = None
         write = FenceWrites(
-            acknowledged=self._acknowledged, number=self._latest, oldest_open=next(iter(self._open))
+            acknowledged=self._acknowledged,
+            number=self._latest,
+            oldest_open=next(iter(self._open)) if self._open else self._latest,
+            entry=self._entry,
+            accepts_era=not self._open,
         )
+        self._open[self._latest] = None
         return _with_writes(command, write), write
 
     def end(self, write: FenceWrites, outcome: object) -> None:
         """Record a write's outcome, which is None if it was refused or given up."""
         del self._open[write.number]
+        if type(outcome) is StepRecorded and outcome.era:
+            entry = outcome.entry
+            self._entry = AcknowledgedEntry(
+                name=entry.name, ordinal=entry.ordinal, recorded_at=entry.recorded_at, era=outcome.era
+            )
         # A poll that ends no wait may have committed nothing.
-        if outcome is not None and (type(outcome) is not BranchesAnswered or outcome.entries):
+        elif outcome is not None and (type(outcome) is not BranchesAnswered or outcome.entries):
             self._acknowledged = with_write(self._acknowledged, write)
+            if self._entry is write.entry:
+                self._entry = None
 
     def checking(self, command: C) -> C:
         """Return the command with the acknowledged writes in its fence. Any thread may call this."""
-        has_fence = getattr(command, "fence", None) is not None
-        if not (self._acknowledged and has_fence) or type(command) in IN_OTHER_PARTITION:
+        entry = self._entry  # Read first, because ``end`` drops it only after adding a number.
+        if entry is None and not self._acknowledged:
             return command
-        return _with_writes(command, FenceWrites(acknowledged=self._acknowledged))
+        if getattr(command, "fence", None) is None or type(command) in IN_OTHER_PARTITION:
+            return command
+        return _with_writes(command, FenceWrites(acknowledged=self._acknowledged, entry=entry))
 
 
 def _with_writes(command: C, writes: FenceWrites) -> C:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from flowfabric import errors
-from flowfabric.contracts.ids import FenceWrites
+from flowfabric.contracts.ids import AcknowledgedEntry, FenceWrites
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.callers import FENCE_PARTS, HOLDER, build, command_types
@@ -104,3 +104,29 @@ class FenceConformance(StoreSuite):
         assert isinstance(refusal, errors.StaleLease)
         assert refusal.details["has_lost_writes"]
         await bed.execute(step(4, 4, (1, 1), (3, 3)))
+
+    async def test_a_fence_that_names_an_entry_of_another_era_needs_that_entry(self, bed: Bed) -> None:
+        [target] = await bring(bed, "running", 1)
+        assert target.held is not None
+        fence, attempt_index = target.held.fence, target.held.attempt_index
+
+        def step(number: int, entry: AcknowledgedEntry | None = None) -> RecordStepArgs:
+            writes = FenceWrites(number=number, oldest_open=number, entry=entry, accepts_era=True)
+            return RecordStepArgs(
+                execution_id=target.execution_id,
+                fence=msgspec.structs.replace(fence, writes=writes),
+                attempt_index=attempt_index,
+                name="step",
+                ordinal=number,
+                value=b"",
+            )
+
+        first = await bed.execute(step(1))
+        # An entry that exists already proves no earlier write, so it is acknowledged by its number.
+        assert (await bed.execute(step(1))).era == 0
+        at = first.entry.recorded_at
+        kept = AcknowledgedEntry(name="step", ordinal=1, recorded_at=at, era=first.era + 1)
+        for difference in ({"ordinal": 2}, {"recorded_at": at + 1}):
+            refusal = await bed.refused(step(3, msgspec.structs.replace(kept, **difference)))
+            assert refusal.details["has_lost_writes"]
+        await bed.execute(step(3, kept))

@@ -5,7 +5,8 @@ epoch alone can repeat after a failover. The checks run in this order, and the f
 error: phase, revocation, identity, writes.
 
 A failover can also keep a lease and lose later commits under it. So a fence may list the writes that its
-holder has seen acknowledged, and is refused if the store lacks one.
+holder has seen acknowledged, and is refused if the store lacks one. It lists them by their numbers, or names
+the last of a series of journal entries, which is looked up only if the store's era has changed.
 
 A lease ends when a newer lease is granted, when it is revoked, or when the execution ends; time alone never
 ends it. Expiry only allows other workers to reclaim the execution. Until one does, the holder can continue,
@@ -27,7 +28,17 @@ from flowfabric.contracts.ids import (
 )
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.lease_writes import includes, with_write
-from flowfabric.core.records import Attempt, Execution, Key, Lease, LeaseWrites, ReleasedLease, key_for
+from flowfabric.core.records import (
+    Attempt,
+    Execution,
+    JournalRecord,
+    Key,
+    Lease,
+    LeaseWrites,
+    ReleasedLease,
+    journal_identity,
+    key_for,
+)
 from flowfabric.core.registry import RULES
 from flowfabric.core.rules.shared.transitions import regain_lease
 from flowfabric.core.vocabulary import LeaseState
@@ -90,21 +101,40 @@ def check_lease(
             raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
         work.presented_lease_id = lease.lease_id
         if fence.writes is not None and in_partition:
-            _check_writes(work, execution.execution_id, fence.writes)
+            _check_writes(work, execution, fence.writes)
     return lease, attempt
 
 
-def _check_writes(work: Work, execution_id: str, writes: FenceWrites) -> None:
-    if writes.acknowledged:
+def _check_writes(work: Work, execution: Execution, writes: FenceWrites) -> None:
+    execution_id, entry, is_lost = execution.execution_id, writes.entry, False
+    if entry is not None and work.era and entry.era == work.era:
+        work.relies_on_era = True
+    elif entry is not None:
+        identity = journal_identity(execution_id, execution.journal_generation, entry.name, entry.ordinal)
+        record = work.read(JournalRecord, identity)
+        is_lost = record is None or record.recorded_at != entry.recorded_at
+    if writes.acknowledged and not is_lost:
         stored = work.read(LeaseWrites, f"{execution_id}/{work.presented_lease_id}")
-        if stored is None or not includes(stored.committed, writes.acknowledged):
-            raise errors.StaleLease(
-                "The store has lost writes that it acknowledged under this lease, probably in a failover. "
-                "Release the lease, and continue from the stored journal.",
-                execution_id=execution_id,
-                has_lost_writes=True,
-            )
+        is_lost = stored is None or not includes(stored.committed, writes.acknowledged)
+    if is_lost:
+        raise errors.StaleLease(
+            "The store has lost writes that it acknowledged under this lease, probably in a failover. "
+            "Release the lease, and continue from the stored journal.",
+            execution_id=execution_id,
+            has_lost_writes=True,
+        )
     work.presented_writes = execution_id, writes
+
+
+def acknowledge_by_era(work: Work) -> int:
+    """Let a new, immutable journal entry stand for its write's number, and return the era for the holder.
+
+    Return 0 if the number has to be stored, because the holder accepts no era or the era is unknown.
+    """
+    if work.presented_writes is None or not (work.era and work.presented_writes[1].accepts_era):
+        return 0
+    work.presented_writes, work.relies_on_era = None, True
+    return work.era
 
 
 def count_write(work: Work, execution_id: str, writes: FenceWrites) -> None:

@@ -4,11 +4,12 @@
 --       whose version is only checked; every other key that is accessed
 -- ARGV  the plan in msgpack (`Plan` in records.py); then the binary values, in order of use: the records,
 --       the member prefix of each sorted set update, the frames, and the data and topics of each log entry
--- Reply {1, previous mark, offset, clock, version, outbox position} if the commit was applied,
---       {0, key number, ...} on a conflict, listing the records that have another version.
+-- Reply {1, previous mark, offset, clock, version, outbox position, era} if the commit was applied,
+--       {0, key number, ...} on a conflict, listing the records that have another version,
+--       {0} if the commit's era is over.
 -- Error FFORDER if a frame would not come after the last frame of its stream. Nothing was applied.
 --
--- Valkey does not roll back a function that fails half-way, so all checks come before the first write,
+-- Valkey does not roll back a function that fails half-way, so all checks precede the commit's first write,
 -- and no later call can fail.
 
 local function commit(keys, arguments)
@@ -39,7 +40,12 @@ local function commit(keys, arguments)
   end
 
   skip_lost_numbers(keys[1])
-  local state = call('HMGET', keys[1], 'mark_ms', 'clock_offset_ms', 'commits', 'events', 'put_out')
+  local state = call('HMGET', keys[1], 'mark_ms', 'clock_offset_ms', 'commits', 'events', 'put_out', 'era')
+  local era = tonumber(state[6] or 0)
+  if plan.era ~= 0 and plan.era ~= era then
+    return {0}
+  end
+  era = era ~= 0 and era or new_era()
   local mark, offset = tonumber(state[1] or 0), tonumber(state[2] or 0)
   local version, last, position = text((state[3] or 0) + 1), tonumber(state[4] or 0), tonumber(state[5] or 0)
   local args, head = {}, version .. ':'
@@ -80,10 +86,10 @@ local function commit(keys, arguments)
   -- The clock's high-water mark never goes back, unless it is so far ahead that a spike must have set it.
   local clock = plan.clock_ms or server_clock_ms()
   local lag = mark - (clock + offset)
-  call('HSET', keys[1], 'commits', version, 'events', text(last), 'put_out', text(position),
+  call('HSET', keys[1], 'commits', version, 'events', text(last), 'put_out', text(position), 'era', text(era),
     'mark_ms', text(lag > 0 and lag <= plan.step_back_ms_max and mark or clock + offset))
   call('PUBLISH', plan.channel, plan.notice)
-  return {1, mark, offset, clock, version, position}
+  return {1, mark, offset, clock, version, position, era}
 end
 
 -- Make a write that changes nothing. WAIT covers only what precedes the last write of its own connection.

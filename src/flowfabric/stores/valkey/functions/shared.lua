@@ -77,8 +77,13 @@ local function skip_lost_numbers(state)
     end
   end
   if known ~= current then
-    server.call('HSET', state, 'history', current)
+    server.call('HSET', state, 'history', current, 'era', '0')  -- the next commit begins an era
   end
+end
+
+-- Return a number for a new era. The replication id tells servers apart, and the clock one server's eras.
+local function new_era()
+  return server_clock_ms() * 1000 + tonumber(string.sub(current_history(), 1, 7), 16)
 end
 
 -- Return a function that yields the list's next value, or its next `count` values, on each call.
