@@ -18,6 +18,7 @@ from flowfabric.contracts.ids import (
     CancelSource,
     DurationMs,
     ExecutionId,
+    FenceWrites,
     IdempotencyKey,
     JsonText,
     LaneId,
@@ -436,6 +437,7 @@ class UpdateProgressArgs(Command[UpdateProgressResult]):
     progress_pct: Percent | None = None
     progress_message: Text | None = None
     now: TimestampMs | None = None
+    writes: FenceWrites | None = None
 
 
 class ExpireReason(Word):

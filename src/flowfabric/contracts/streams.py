@@ -13,6 +13,7 @@ from flowfabric.contracts.ids import (
     AttemptId,
     AttemptIndex,
     ExecutionId,
+    FenceWrites,
     JsonText,
     LeaseEpoch,
     LeaseId,
@@ -104,6 +105,7 @@ class AppendFrameArgs(Command[AppendFrameResult]):
     mode: StreamMode = DurableMode()
     retention_maxlen: Uint32 | None = None
     max_payload_bytes: Uint32 | None = None
+    writes: FenceWrites | None = None
 
 
 class StreamFrame(Value):

@@ -24,7 +24,7 @@ from flowfabric.contracts import ids
 from flowfabric.contracts.budgets import BudgetStatus
 from flowfabric.contracts.conditions import ByName, Composite, Count
 from flowfabric.contracts.cursors import StreamCursor
-from flowfabric.contracts.executions import ExecutionCompleted
+from flowfabric.contracts.executions import ExecutionCompleted, UpdateProgressArgs
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.leases import (
@@ -45,7 +45,7 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.reads import ExecutionInfo, ExecutionSummary
-from flowfabric.contracts.streams import FrameAppended, StreamFrame, StreamFrames
+from flowfabric.contracts.streams import AppendFrameArgs, FrameAppended, StreamFrame, StreamFrames
 from flowfabric.contracts.suspensions import (
     CreatePendingWaitpointArgs,
     FreshWaitpoint,
@@ -82,6 +82,8 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     SuspensionPolicy: _ALL,
     StreamPolicy: _ALL,
     LeaseFence: ("writes",),
+    AppendFrameArgs: ("writes",),
+    UpdateProgressArgs: ("writes",),
     CreatePendingWaitpointArgs: ("writes",),
     BudgetStatus: ("reserved", "overrides"),
     ResumePolicy: ("resume_delay_ms",),

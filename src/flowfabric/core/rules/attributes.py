@@ -61,7 +61,9 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
         ExecutionNotFound, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    fence = LeaseFence(lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id)
+    fence = LeaseFence(
+        lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id, writes=args.writes
+    )
     fenced(work, execution, fence)
     if args.progress_pct is None and args.progress_message is None:
         return ProgressUpdated()

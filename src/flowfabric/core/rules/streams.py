@@ -29,6 +29,7 @@ from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, StreamMeta, StreamSummary, key_for
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.rules.shared.fencing import check_writes
 from flowfabric.core.rules.shared.transitions import regain_lease
 from flowfabric.core.streams import DURABLE, LIVE, SUMMARY, encode_frame, entry_id, stream_key
 from flowfabric.core.vocabulary import LeaseState
@@ -164,6 +165,8 @@ def _check_owner(work: Work, execution: Execution, args: AppendFrameArgs) -> Non
         raise errors.StaleOwnerCannotAppend(
             execution_id=args.execution_id, attempt_index=args.attempt_index, current_epoch=lease.epoch
         )
+    if args.writes is not None:
+        check_writes(work, execution, lease, args.writes)
     if lease.state is LeaseState.EXPIRED:
         regain_lease(work, work.edit(execution))
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.budgets import ReportUsageArgs
 from flowfabric.contracts.children import CancelChildrenArgs, SubmitChildrenArgs
+from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.ids import AcknowledgedEntry, FenceWrites
 from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs, StepRecorded
@@ -17,6 +18,7 @@ from flowfabric.contracts.questions import RequestApprovalArgs
 from flowfabric.contracts.replies import WriteReplyArgs
 from flowfabric.contracts.rollback import ClaimCompensationArgs, FixResultArgs
 from flowfabric.contracts.spending import RecordCostArgs, ReserveUsageArgs
+from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs, SuspendExecutionArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.lease_writes import with_write
@@ -49,6 +51,8 @@ NUMBERED: Final = frozenset(
 """The commands that store something in the execution's partition on which the handler then relies."""
 IN_OTHER_PARTITION: Final = frozenset({ReportUsageArgs, ReserveUsageArgs})
 """The commands whose commit cannot depend on the count."""
+WITH_FENCE_PARTS: Final = frozenset({AppendFrameArgs, CreatePendingWaitpointArgs, UpdateProgressArgs})
+"""The commands that have the parts of a fence as their own fields."""
 
 
 class WriteCount:
@@ -100,13 +104,14 @@ class WriteCount:
         entry = self._entry  # Read first, because ``end`` drops it only after adding a number.
         if entry is None and not self._acknowledged:
             return command
-        if getattr(command, "fence", None) is None or type(command) in IN_OTHER_PARTITION:
+        has_fence = type(command) in WITH_FENCE_PARTS or getattr(command, "fence", None) is not None
+        if not has_fence or type(command) in IN_OTHER_PARTITION:
             return command
         return _with_writes(command, FenceWrites(acknowledged=self._acknowledged, entry=entry))
 
 
 def _with_writes(command: C, writes: FenceWrites) -> C:
-    fence = getattr(command, "fence", None)
-    if fence is None:  # A waitpoint's command has the parts of the fence as its own fields.
+    if type(command) in WITH_FENCE_PARTS:
         return replace(command, writes=writes)
-    return replace(command, fence=replace(fence, writes=writes))
+    fenced: Any = command
+    return replace(command, fence=replace(fenced.fence, writes=writes))

@@ -101,11 +101,13 @@ def check_lease(
             raise errors.StaleLease(execution_id=execution.execution_id, current_epoch=lease.epoch)
         work.presented_lease_id = lease.lease_id
         if fence.writes is not None and in_partition:
-            _check_writes(work, execution, fence.writes)
+            check_writes(work, execution, lease, fence.writes)
+            work.presented_writes = execution.execution_id, fence.writes
     return lease, attempt
 
 
-def _check_writes(work: Work, execution: Execution, writes: FenceWrites) -> None:
+def check_writes(work: Work, execution: Execution, lease: Lease, writes: FenceWrites) -> None:
+    """Raise ``StaleLease`` if the store lacks a write that it has acknowledged under the current lease."""
     execution_id, entry, is_lost = execution.execution_id, writes.entry, False
     if entry is not None and work.era and entry.era == work.era:
         work.relies_on_era = True
@@ -114,7 +116,7 @@ def _check_writes(work: Work, execution: Execution, writes: FenceWrites) -> None
         record = work.read(JournalRecord, identity)
         is_lost = record is None or record.recorded_at != entry.recorded_at
     if writes.acknowledged and not is_lost:
-        stored = work.read(LeaseWrites, f"{execution_id}/{work.presented_lease_id}")
+        stored = work.read(LeaseWrites, f"{execution_id}/{lease.lease_id}")
         is_lost = stored is None or not includes(stored.committed, writes.acknowledged)
     if is_lost:
         raise errors.StaleLease(
@@ -123,7 +125,6 @@ def _check_writes(work: Work, execution: Execution, writes: FenceWrites) -> None
             execution_id=execution_id,
             has_lost_writes=True,
         )
-    work.presented_writes = execution_id, writes
 
 
 def acknowledge_by_era(work: Work) -> int:
