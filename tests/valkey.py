@@ -141,6 +141,32 @@ class Server:
         finally:
             replica.remove()
 
+    @contextmanager
+    def unreplicated(self, key: str, *replicas: "Server") -> Iterator[None]:
+        """Keep the block's writes from the replicas, and then kill this server.
+
+        The replicas are paused. Data survives in the sockets' buffers, which a write to ``key`` fills.
+        """
+        told, heard = re.compile(rb"master_repl_offset:\d+"), re.compile(rb"slave_repl_offset:\d+")
+
+        def caught_up(replica: Server) -> bool:
+            written = told.search(self.ask_all("INFO", "replication"))
+            read = heard.search(replica.ask_all("INFO", "replication"))
+            assert written is not None
+            return read is not None and written[0].split(b":")[1] == read[0].split(b":")[1]
+
+        wait_until(lambda: all(map(caught_up, replicas)), "the replica does not catch up")
+        for replica in replicas:
+            replica.pause()
+        try:
+            assert self.ask("SET", key, "x" * SOCKET_BUFFERS) == b"+OK"
+            assert self.ask("DEL", key) == b":1"
+            yield
+            self.stop(signal.SIGKILL)
+        finally:
+            for replica in replicas:
+                replica.resume()
+
     def listen(self) -> int:
         """Accept connections at a port of this host, too. Returns its number."""
         port = free_port()
@@ -319,31 +345,13 @@ class Cluster:
     def unreplicated(self, primary: Server, key: str) -> Iterator[None]:
         """What is written inside the block is acknowledged by the primary and then lost in a failover.
 
-        Its replica stands still meanwhile. What is on its way to the replica survives in the buffers of
-        the sockets, so they are filled first.
-
         Args:
             primary: which one is killed when the block is left.
             key: one that it has, and that may be overwritten.
         """
         replica = self.replica_of(primary)
-        told, heard = re.compile(rb"master_repl_offset:\d+"), re.compile(rb"slave_repl_offset:\d+")
-
-        def caught_up() -> bool:
-            written = told.search(primary.ask_all("INFO", "replication"))
-            read = heard.search(replica.ask_all("INFO", "replication"))
-            assert written is not None
-            return read is not None and written[0].split(b":")[1] == read[0].split(b":")[1]
-
-        wait_until(caught_up, "the replica does not catch up")
-        replica.pause()
-        try:
-            assert primary.ask("SET", key, "x" * SOCKET_BUFFERS) == b"+OK"
-            assert primary.ask("DEL", key) == b":1"
+        with primary.unreplicated(key, replica):
             yield
-            primary.stop(signal.SIGKILL)
-        finally:
-            replica.resume()
         self._until_promoted(replica)
 
     def move(self, slot: int, owner: Server, other: Server) -> None:
