@@ -178,3 +178,30 @@ async def test_a_signal_and_a_step_take_four_commits(ff, has_mailbox):
         "commit journal",
         "commit execution suspension waitpoint",
     ]
+
+
+@pytest.mark.parametrize("backend", backend_params(["postgres", "valkey"]))
+async def test_another_process_sends_a_signal_with_one_load_and_one_commit(backend, tmp_path):
+    class LoggedWithLatest(Logged):
+        async def load_with_latest(self, keys, latest):
+            self._log("load", keys)
+            return await self.inner.load_with_latest(keys, latest)
+
+    server, turns = (postgres if backend == "postgres" else valkey).server(), []
+    store = LoggedWithLatest(server.store(tmp_path))
+    ff, sender = FlowFabric(store=server.store(tmp_path)), FlowFabric(store=store)
+
+    @ff.handler
+    async def chat(task: Task) -> None:
+        while True:
+            await task.step("reply", turns.append, (await task.wait_for_signal("say")).payload)
+
+    async with ff, sender, working(ff):
+        run = await ff.submit(chat)
+        for turn in range(ROUNDS):
+            await until_state(run, PublicState.SUSPENDED)
+            if turn:  # The keys of the first wait are known without an index.
+                store.next_round()
+            await sender.run(run.execution_id).signal("say", turn)
+            await until(lambda turn=turn: turn in turns)
+    assert [call.split()[0] for call in store.cheapest_round()] == ["load", "commit"]

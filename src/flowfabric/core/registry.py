@@ -7,7 +7,7 @@ main record, which is loaded first and stores the last request id and outcome fo
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
@@ -21,6 +21,14 @@ C = TypeVar("C", bound=Command[Any])
 R = TypeVar("R")
 
 
+class Latest(NamedTuple):
+    """The records of several kinds with the identity ``<scope>/<member>`` of an index scope's last row."""
+
+    index_name: str
+    scope: str
+    kinds: tuple[str, ...]
+
+
 class Rule(msgspec.Struct, kw_only=True):
     """A command type and the function that executes it, as registered by the ``rule`` decorator."""
 
@@ -31,6 +39,7 @@ class Rule(msgspec.Struct, kw_only=True):
     subject: Callable[[Any], Key | None]
     reads: Callable[[Any], tuple[Key, ...]]
     creates: Callable[[Any], tuple[Key, ...]]
+    latest: Callable[[Any], Latest] | None
     is_query: bool
     is_trusted: bool
     compact: Callable[[Any], Any]
@@ -95,6 +104,7 @@ def rule(
     subject: Callable[[C], Key | None] = execution_subject,
     reads: Callable[[C], tuple[Key, ...]] = no_reads,
     creates: Callable[[C], tuple[Key, ...]] = no_reads,
+    latest: Callable[[C], Latest] | None = None,
     query: bool = False,
     trusted: bool = False,
     idempotent: bool = True,
@@ -110,6 +120,8 @@ def rule(
         reads: returns the keys that the rule always reads, so that they are loaded together.
         creates: returns the keys of records that the rule creates and that rarely exist already. They are
             assumed to be absent and are not loaded, unless a commit proves otherwise.
+        latest: names records that the rule usually reads, but whose keys only the main record holds. A store
+            may load them together with that record.
         query: True if the rule is read-only, so that its reply need not wait for a commit.
         trusted: True if only the engine builds the command, from the fields of a validated command. It is
             then not validated again.
@@ -129,6 +141,7 @@ def rule(
             subject=subject,
             reads=reads,
             creates=creates,
+            latest=latest,
             is_query=query,
             is_trusted=trusted,
             compact=compact,

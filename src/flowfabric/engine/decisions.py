@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.records import Key
+    from flowfabric.core.registry import Latest
     from flowfabric.core.work import Envelope, WorkingSet
     from flowfabric.engine.cache import RecordCache
     from flowfabric.stores.base import Held, RecordStore
@@ -136,7 +137,7 @@ async def try_to_decide(
     doubted: set[Request] = set()
     furthest, futile = (0, 0), 0
     for loads in range(1, loads_max + 1):
-        await load(store, wanted, working_set, cache)
+        await load(store, wanted, working_set, cache, _latest_of(batch, wanted) if wanted else None)
         working_set.current.clear()
         missing = {request: keys for request in batch if (keys := run_rule(request, working_set))}
         unchanging = [request for request in batch if not request.work.changed and request not in missing]
@@ -158,8 +159,18 @@ async def try_to_decide(
     return undecided
 
 
+def _latest_of(batch: Sequence[Request], wanted: set[Key]) -> Latest | None:
+    """Return the records to load with the only subject that names some. Several share the next load."""
+    named = {one.rule.latest(one.command) for one in batch if one.rule.latest and one.subject in wanted}
+    return named.pop() if len(named) == 1 else None
+
+
 async def load(
-    store: RecordStore, wanted: set[Key], working_set: WorkingSet, cache: RecordCache | None
+    store: RecordStore,
+    wanted: set[Key],
+    working_set: WorkingSet,
+    cache: RecordCache | None,
+    latest: Latest | None = None,
 ) -> None:
     """Load records and the store's current time into the working set.
 
@@ -168,7 +179,10 @@ async def load(
     if cache is not None and await cache.wait_for_writes(wanted):
         wanted = {key for key in wanted if key in working_set.loaded or not working_set.has(key)}
     if wanted or not working_set.now:
-        loaded = await store.load(wanted)
+        if wanted and latest is not None and hasattr(store, "load_with_latest"):
+            loaded = await store.load_with_latest(wanted, latest)
+        else:
+            loaded = await store.load(wanted)
         working_set.put_loaded(loaded.now, loaded.rows)
 
 

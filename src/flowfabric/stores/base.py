@@ -247,6 +247,8 @@ class Store(RecordStore, Protocol):
       several processes share.
     - ``async load_data(kind, identities, containing) -> list[bytes]`` returns the encoded records of one kind
       that exist and contain some bytes, in any order. The identities are distinct. It speeds up scans.
+    - ``async load_with_latest(keys, latest: Latest) -> Loaded`` is ``load``, but may add the small records
+      that ``latest`` names, from the same snapshot. It saves a signal's sender a round trip.
     - ``async read_snapshot(indexes, prefix, *, limit) -> list[IndexRow]`` returns up to ``limit`` rows of
       several indexes whose scopes start with a prefix, in any order. Each shard's rows come from one
       snapshot. Without it, a list or count of unfinished executions reads the finished ones too.

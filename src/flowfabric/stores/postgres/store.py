@@ -56,6 +56,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key
+    from flowfabric.core.registry import Latest
     from flowfabric.stores.base import Commit, Durability
 
 COMMITS_AT_ONCE: Final = 2
@@ -216,7 +217,16 @@ class PostgresStore(PackedLog):
         cached_now = None if wanted else self._server_time.now(self.clock)
         if cached_now is not None:
             return Loaded(now=cached_now, rows=[])
-        rows = await self._fetch_current(self._statements.load, by_table(wanted))
+        return self._loaded(wanted, await self._fetch_current(self._statements.load, by_table(wanted)))
+
+    async def load_with_latest(self, keys: Collection[Key], latest: Latest) -> Loaded:
+        """Load records, together with those that the last row of an index names; see ``Store``."""
+        forms = [stored_key(f"{kind}/{latest.scope}/{records.ANY_MEMBER}") for kind in latest.kinds]
+        values = [*by_table(keys), latest.index_name, latest.scope, forms]
+        rows = await self._fetch_current(self._statements.load_with_latest, values)
+        return self._loaded({*keys, *(restored_key(row[0]) for row in rows[:-1])}, rows)
+
+    def _loaded(self, wanted: Iterable[Key], rows: list[Any]) -> Loaded:
         self._server_time.update(*rows[-1][3:6])
         self._waits_for_standby = records.waits_for_standby(rows)
         return records.loaded(wanted, rows, self.clock)

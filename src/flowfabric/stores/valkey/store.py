@@ -34,6 +34,7 @@ from flowfabric.stores.valkey.event_relay import EventRelay
 from flowfabric.stores.valkey.keys import (
     SCOPE_END,
     Shards,
+    row_member,
     row_of,
     row_range,
     scope_range,
@@ -46,10 +47,11 @@ from flowfabric.stores.valkey.replication import require_confirmed, wait_command
 from flowfabric.stores.valkey.upgrade import LAYOUT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from flowfabric.core.indexes import IndexRow
     from flowfabric.core.records import Key
+    from flowfabric.core.registry import Latest
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Commit, Durability
     from flowfabric.stores.valkey.connection import Command
@@ -198,6 +200,24 @@ class ValkeyStore(PackedLog):
                 for key, stored in zip(part, values[0] if values else (), strict=True)
             ],
         )
+
+    async def load_with_latest(self, keys: Collection[Key], latest: Latest) -> Loaded:
+        """Load records, together with those that the last row of an index names; see ``Store``."""
+        # The function reads keys that it cannot declare, which fails while their slot migrates.
+        if self.settings.cluster or not self._shards.is_single or self._shards.is_earlier_format:
+            return await self.load(keys)
+        home, rows = self._shards.home, scope_range(latest.scope)
+        prefixes = [f"{kind}/{latest.scope}/" for kind in latest.kinds]
+        call: Command = (
+            *("FCALL_RO", self._client.library.function("load_with_latest"), 1 + len(keys)),
+            *(home.index(latest.index_name), *map(home.record, keys)),
+            *(rows.start, rows.end, len(row_member(latest.scope, 0, "")) + 1),
+            *map(home.record, prefixes),
+        )
+        replies = await self._read(home, call, *_clock_commands(home))
+        member, values = replies[0]
+        found = [*keys, *(prefix + member.decode() for prefix in prefixes if member)]
+        return Loaded(now=self._now([replies]), rows=list(map(records.loaded_row, found, values)))
 
     async def _load_part(self, shard: Keys, keys: list[Key]) -> list[Any]:
         """Read records from one shard, and then read the shard's clock. The clock must be read last."""

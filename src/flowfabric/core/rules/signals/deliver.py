@@ -43,6 +43,7 @@ from flowfabric.contracts.signals import (
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Family
+from flowfabric.core.indexes import WAITPOINTS
 from flowfabric.core.journal_pointer import first_wait_id
 from flowfabric.core.payload_marks import without_marks
 from flowfabric.core.payload_schemas import payload_misfit
@@ -60,7 +61,7 @@ from flowfabric.core.records import (
     key_for,
     wait_keys,
 )
-from flowfabric.core.registry import no_subject, rule
+from flowfabric.core.registry import Latest, no_subject, rule
 from flowfabric.core.rules.branches import wake
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.journal import satisfying_signals
@@ -204,7 +205,11 @@ def _send_keys(args: SendSignalArgs) -> tuple[Key, ...]:
     return *keys, key_for(Dedup, f"{scope}/{args.idempotency_key}")
 
 
-@rule(SendSignalArgs, reads=_send_keys, creates=_signal_id_key)
+def _latest_wait(args: SendSignalArgs) -> Latest:
+    return Latest(WAITPOINTS, args.execution_id, (Suspension.KIND, Waitpoint.KIND))
+
+
+@rule(SendSignalArgs, reads=_send_keys, creates=_signal_id_key, latest=_latest_wait)
 def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
     """Deliver a signal by name, buffering it in the mailbox if no wait matches it yet.
 

@@ -64,3 +64,22 @@ local function read_ranges(keys, arguments)
 end
 
 register('read_ranges', read_ranges, {'no-writes'})
+
+-- Read records, and those whose keys end with the member of a scope's last row.
+--
+-- KEYS  the index, then the records
+-- ARGV  1 the start and 2 the end of the scope   3 the offset of the member within a row   then the key prefixes
+-- Reply {the member or nil, the records}
+local function load_with_latest(keys, arguments)
+  local row = server.call('ZRANGE', keys[1], arguments[2], arguments[1], 'BYLEX', 'REV', 'LIMIT', 0, 1)[1]
+  local member, values = row ~= nil and string.sub(row, tonumber(arguments[3])), {}
+  for i = 2, #keys do
+    values[i - 1] = server.call('MGET', keys[i])[1]
+  end
+  for i = 4, member and #arguments or 0 do
+    values[#values + 1] = server.call('MGET', arguments[i] .. member)[1]
+  end
+  return {member, values}
+end
+
+register('load_with_latest', load_with_latest, {'no-writes'})
