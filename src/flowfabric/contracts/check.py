@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import re
 from enum import Enum
-from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
@@ -25,7 +24,7 @@ from flowfabric.contracts.ids import (
     TAG_KEY_PATTERN,
     TEXT_PATTERN,
 )
-from flowfabric.contracts.predicates import passes, unwrap
+from flowfabric.contracts.predicates import hints_of, passes, unwrap
 from flowfabric.errors import InvalidInput, InvalidTagKey
 
 _SHOWN_CHARS = 64
@@ -80,7 +79,7 @@ def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> Any:
         )
 
     if isinstance(value, msgspec.Struct):
-        for name, field_hint in _fields_of(kind):
+        for name, field_hint in hints_of(kind).items():
             field = _check_value(getattr(value, name), field_hint, f"{path}.{name}", is_secret=is_secret)
             msgspec.structs.force_setattr(value, name, field)
     elif kind is dict:
@@ -96,12 +95,6 @@ def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> Any:
             for index, entry in enumerate(value)
         )
     return value
-
-
-@cache
-def _fields_of(struct: type[msgspec.Struct]) -> list[tuple[str, Any]]:
-    hints = get_type_hints(struct, include_extras=True)
-    return [(name, hints[name]) for name in struct.__struct_fields__]
 
 
 def _type_violation(value: Any, kind: type[Any]) -> str | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from operator import is_
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
@@ -25,7 +26,6 @@ from flowfabric.contracts.words import OpenWord
 
 _CACHED_LENGTH_MIN = 8
 _RULES = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
-_predicates: dict[type[msgspec.Struct], Callable[[Any], bool]] = {}
 _valid_policies: WeakValueDictionary[int, ExecutionPolicy] = WeakValueDictionary()
 """Validated policies, cached because a worker sends the same policies with every claim.
 
@@ -33,12 +33,30 @@ The cache is keyed by identity, because equality would treat ``True`` and ``1`` 
 """
 
 
+class _Predicates(dict[type[msgspec.Struct], Callable[[Any], bool]]):
+    """The predicate of each struct type, compiled on first use."""
+
+    def __missing__(self, struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
+        predicate = self[struct] = _compile(struct)
+        return predicate
+
+
+_predicates = _Predicates()
+
+
 def passes(struct: msgspec.Struct) -> bool:
     """Return True if every field of a struct is certainly valid.
 
     False does not prove that the struct is invalid: the full validation in ``check.py`` must then decide.
     """
-    return (_predicates.get(type(struct)) or _compile(type(struct)))(struct)
+    return _predicates[type(struct)](struct)
+
+
+@cache
+def hints_of(struct: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the annotated type of each field of a struct. Resolving them is slow, so it is done once."""
+    hints = get_type_hints(struct, include_extras=True)
+    return {name: hints[name] for name in struct.__struct_fields__}
 
 
 def unwrap(hint: Any) -> tuple[Any, dict[str, Any], bool]:
@@ -68,13 +86,12 @@ def _policy_passes(policy: ExecutionPolicy) -> bool:
 
 
 def _compile(struct: type[msgspec.Struct]) -> Callable[[Any], bool]:
-    names: dict[str, Any] = {"passes": passes}
-    hints = get_type_hints(struct, include_extras=True)
-    terms = [f"({_term(hints[name], f'(v := s.{name})', 'v', names)})" for name in struct.__struct_fields__]
+    names: dict[str, Any] = {"predicates": _predicates}
+    terms = [f"({_term(hint, f'(v := s.{name})', 'v', names)})" for name, hint in hints_of(struct).items()]
     source = f"lambda s: {' and '.join(terms) or 'True'}"
     # The source is built only from our own annotations; no caller-supplied value can reach it.
-    _predicates[struct] = eval(source, names)  # noqa: S307
-    return _predicates[struct]
+    predicate: Callable[[Any], bool] = eval(source, names)  # noqa: S307
+    return predicate
 
 
 def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
@@ -93,7 +110,7 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
     if "takes_words" in rules:
         tests = [f"isinstance({first}, str)"]
     if origin is str:
-        tests += _length_tests(rules, var) + _pattern_tests(rules.get("pattern"), var, names)
+        tests += _text_tests(rules, var, names)
     elif origin in (int, float):
         tests += _range_tests(rules, var)
     elif origin in (tuple, frozenset):
@@ -105,8 +122,10 @@ def _term(hint: Any, first: str, var: str, names: dict[str, Any]) -> str:
         tests += [*_length_tests(rules, var), each]
     elif origin is dict:
         tests += [*_length_tests(rules, var), _entries_test(get_args(base_type), var, names)]
+    elif origin is ExecutionPolicy:
+        tests.append(f"{_bind_global(_policy_passes, names)}({var})")
     elif issubclass(origin, msgspec.Struct):
-        tests.append(f"{_bind_global(_policy_passes if origin is ExecutionPolicy else passes, names)}({var})")
+        tests.append(f"predicates[type({var})]({var})")
     else:
         tests += _length_tests(rules, var)
     return " and ".join(tests)
@@ -129,7 +148,7 @@ def _union_of(kinds: list[Any], first: str, var: str, names: dict[str, Any]) -> 
         terms = [_term(kind, var if index else first, var, names) for index, kind in enumerate(kinds)]
         return f"({' or '.join(terms)})"
     any_of = ", ".join(_bind_global(kind, names) for kind in kinds)
-    return f"type({first}) in ({any_of}) and passes({var})"
+    return f"type({first}) in ({any_of}) and predicates[type({var})]({var})"
 
 
 def _entries_test(parts: tuple[Any, ...], var: str, names: dict[str, Any]) -> str:
@@ -140,8 +159,8 @@ def _entries_test(parts: tuple[Any, ...], var: str, names: dict[str, Any]) -> st
 
 
 def _cached_test(test: str, entries: str, var: str, names: dict[str, Any]) -> str:
-    cache = _bind_global(_LastValidEntries(), names)
-    cached_test = f"{cache}.has({entries}) or ({test} and {cache}.keep({entries}))"
+    last = _bind_global(_LastValidEntries(), names)
+    cached_test = f"{last}.has({entries}) or ({test} and {last}.keep({entries}))"
     return f"(not {var} or ({test} if len({var}) < {_CACHED_LENGTH_MIN} else {cached_test}))"
 
 
@@ -165,11 +184,21 @@ class _LastValidEntries:
         return True
 
 
+def _text_tests(rules: dict[str, Any], var: str, names: dict[str, Any]) -> list[str]:
+    tests = _length_tests(rules, var) + _pattern_tests(rules.get("pattern"), var, names)
+    may_be_empty = not rules.get("min_length") and re.search(rules.get("pattern", ""), "")
+    return [f"(not {var} or {' and '.join(tests)})"] if tests and may_be_empty else tests
+
+
 def _length_tests(rules: dict[str, Any], var: str) -> list[str]:
     min_length, max_length = rules.get("min_length", 0), rules.get("max_length")
     if max_length is None:
         return [f"len({var}) >= {min_length}"] if min_length else []
-    return [f"{min_length} <= len({var}) <= {max_length}"] if min_length else [f"len({var}) <= {max_length}"]
+    return (
+        [f"{min_length} <= len({var}) <= {max_length}"]
+        if min_length
+        else [f"(not {var} or len({var}) <= {max_length})"]
+    )
 
 
 def _pattern_tests(pattern: str | None, var: str, names: dict[str, Any]) -> list[str]:

@@ -7,13 +7,14 @@ an earlier release may have stored it, and because the names of steps are stored
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import msgspec
 from msgspec.structs import replace
 
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.journal import JournalEntry
+from flowfabric.contracts.predicates import hints_of
 from flowfabric.core.roles import Role, role_of
 from flowfabric.util.redaction import mask
 
@@ -105,7 +106,7 @@ def _plan(kind: type[msgspec.Struct], names: frozenset[str]) -> tuple[tuple[str,
     """Return the fields that need a visit, each with whether it is text rather than a part that has some."""
     return tuple(
         (field, _is_text(kind, field, names))
-        for field, hint in _hints(kind).items()
+        for field, hint in hints_of(kind).items()
         if _is_text(kind, field, names)
         or any(_is_text(part, name, names) for part in _parts(hint, set()) for name in part.__struct_fields__)
     )
@@ -118,23 +119,27 @@ def _is_text(kind: type, field: str, names: frozenset[str]) -> bool:
 
 def _parts(hint: Any, seen: set[type]) -> Iterator[type[msgspec.Struct]]:
     """Yield the struct types that a value of this type may contain, at any depth."""
-    inner = get_args(hint)
-    if isinstance(hint, msgspec.StructMeta) and issubclass(hint, msgspec.Struct) and hint not in seen:
-        seen.add(hint)
-        yield hint
-        inner = tuple(_hints(hint).values())
-    for part in inner:
-        yield from _parts(part, seen)
+    for part in _structs_in(hint):
+        if part not in seen:
+            seen.add(part)
+            yield part
+            for inner in _structs_in_fields(part):
+                yield from _parts(inner, seen)
+
+
+def _structs_in(hint: Any) -> list[type[msgspec.Struct]]:
+    if isinstance(hint, msgspec.StructMeta) and issubclass(hint, msgspec.Struct):
+        return [hint]
+    return [struct for part in get_args(hint) for struct in _structs_in(part)]
 
 
 @cache
-def _hints(kind: type[msgspec.Struct]) -> dict[str, Any]:
-    hints = get_type_hints(kind, include_extras=True)
-    return {field: hints[field] for field in kind.__struct_fields__}
+def _structs_in_fields(kind: type[msgspec.Struct]) -> list[type[msgspec.Struct]]:
+    return [struct for hint in hints_of(kind).values() for struct in _structs_in(hint)]
 
 
 def _limit(kind: type[msgspec.Struct], field: str) -> int | None:
-    hints = [_hints(kind)[field]]
+    hints = [hints_of(kind)[field]]
     for hint in hints:
         if isinstance(hint, msgspec.Meta):
             return hint.max_length

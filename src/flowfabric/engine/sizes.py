@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_or
 
 import msgspec
 
+from flowfabric.contracts.predicates import hints_of
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -35,8 +37,8 @@ def payload_bytes(struct: msgspec.Struct) -> int:
     """Return the total length of a struct's ``bytes`` fields, including those of nested structs."""
     size = 0
     for field, has_parts in _payload_fields(type(struct)):
-        value = getattr(struct, field)
-        size += sum(map(payload_bytes, value)) if has_parts else len(value or b"")
+        if value := getattr(struct, field):
+            size += sum(map(payload_bytes, value)) if has_parts else len(value)
     return size
 
 
@@ -44,11 +46,11 @@ def payload_bytes(struct: msgspec.Struct) -> int:
 def _payload_fields(struct_type: type[msgspec.Struct]) -> tuple[tuple[str, bool], ...]:
     """Return the fields that hold bytes, each paired with whether the bytes are inside nested structs."""
     fields = []
-    for field in msgspec.structs.fields(struct_type):
-        if _holds_bytes(field.type):
-            fields.append((field.name, False))
-        elif _holds_parts(field.type):
-            fields.append((field.name, True))
+    for name, hint in hints_of(struct_type).items():
+        if _holds_bytes(hint):
+            fields.append((name, False))
+        elif _holds_parts(hint):
+            fields.append((name, True))
     return tuple(fields)
 
 
