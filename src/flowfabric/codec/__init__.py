@@ -86,7 +86,7 @@ _ALL: Final = Checks.ALL
 
 _UNVALIDATED_WARNING: Final = "the result of %s is kept as it was returned, without validation: %s"
 
-_write_text: Final = msgspec.json.Encoder().encode
+_write_scalar: Final = msgspec.json.Encoder().encode
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -108,10 +108,10 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
         return bytes(value), BYTES
     if expected is not Any and not type(value) is expected in _BUILTIN:
         return _encode_lossless(value, expected, result_of=None)[0], JSON
-    is_text = type(value) is str
-    written = _encodable(value) if not is_text and has_hidden_state(value) else value
+    is_scalar = value is None or type(value) in (str, int, bool)
+    written = _encodable(value) if not is_scalar and has_hidden_state(value) else value
     try:
-        data = _write_text(value) if is_text else write_json(written)
+        data = _write_scalar(value) if is_scalar else write_json(written)
     except _ENCODE_ERRORS as error:
         raise _encode_error(value, error) from error
     if (
