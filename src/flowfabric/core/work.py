@@ -317,9 +317,9 @@ class Work:
     def read_new(self, record_type: type[AnyRecord], identity: str) -> AnyRecord | None:
         """Read a record that the rule is about to create, optimistically assuming that it is absent."""
         key = f"{record_type.KIND}/{identity}"
-        if key not in self._set.loaded and not self._is_loaded(key):
+        if key not in self._set.loaded and key not in self.writes and key not in self._set.current:
             self._set.assume_absent(key)
-        return self.read(record_type, identity)
+        return self.peek(key)  # type: ignore[return-value]
 
     def read_all(
         self, record_type: type[AnyRecord], identities: Iterable[str], *, unchecked: bool = False

@@ -15,7 +15,7 @@ from flowfabric.contracts.check import check
 from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
 from flowfabric.core.registry import RULES, no_reads
-from flowfabric.core.rules.shared.fencing import keys_of_writes
+from flowfabric.core.rules.shared.fencing import key_of_writes
 from flowfabric.core.work import Missing, Work
 from flowfabric.engine.commits import apply_rule
 from flowfabric.engine.new_work import SUBMITTING, is_new_work
@@ -82,7 +82,9 @@ class Request:
         self.subject = rule.subject(command)
         reads = () if rule.reads is no_reads else rule.reads(command)
         self.reads = reads if self.subject is None else (self.subject, *reads)
-        self.prefetch: Collection[Key] = self.reads + keys_of_writes(command)
+        fence = getattr(command, "fence", None)
+        has_numbers = fence is not None and fence.writes is not None and fence.writes.acknowledged
+        self.prefetch: Collection[Key] = (*self.reads, key_of_writes(command)) if has_numbers else self.reads
         self.conflicts = 0
         self.held: Held | None = None
         self.blocked_at: float | None = None

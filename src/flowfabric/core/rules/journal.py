@@ -69,22 +69,10 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 def _reads(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    # The journal generation is stored in the execution, which is not loaded yet. Most executions are in their
-    # first generation, so prefetch the entry for that generation. Otherwise the rule loads the right entry on
-    # demand.
-    first = journal_identity(args.execution_id, 0, args.name, args.ordinal)
-    return key_for(Execution, args.execution_id), key_for(JournalRecord, first)
+    return (key_for(Execution, args.execution_id),)
 
 
-def _new_keys(args: RecordStepArgs | RecordSleepArgs) -> tuple[Key, ...]:
-    """Return the key of the journal entry that the command will probably create.
-
-    The entry already exists only if an earlier run of the handler recorded it.
-    """
-    return (key_for(JournalRecord, journal_identity(args.execution_id, 0, args.name, args.ordinal)),)
-
-
-@rule(RecordStepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
+@rule(RecordStepArgs, subject=no_subject, reads=_reads)
 def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
     """Record a step's result in the journal. If the step is already recorded, keep the first result.
 
@@ -97,7 +85,7 @@ def record_step(work: Work, args: RecordStepArgs) -> RecordStepResult:
     return _record(work, args, JournalKind.STEP, value=args.value)
 
 
-@rule(RecordSleepArgs, subject=no_subject, reads=_reads, creates=_new_keys)
+@rule(RecordSleepArgs, subject=no_subject, reads=_reads)
 def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
     """Record a sleep's wake-up time in the journal. If the sleep is already recorded, keep the first time.
 
@@ -453,7 +441,7 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
     return JournalEntry(
         name=record.name,
         ordinal=record.ordinal,
-        kind=JournalKind(record.kind),
+        kind=record.kind if type(record.kind) is JournalKind else JournalKind(record.kind),
         value=record.value,
         recorded_at=record.recorded_at,
         wake_at=record.wake_at,

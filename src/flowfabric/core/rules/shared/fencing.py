@@ -140,6 +140,8 @@ def acknowledge_by_era(work: Work) -> int:
 
 def count_write(work: Work, execution_id: str, writes: FenceWrites) -> None:
     """Store the number of a command that its rule has accepted, or drop the count if the lease has ended."""
+    if not (writes.number or writes.acknowledged):
+        return
     lease_id = work.presented_lease_id
     identity = f"{execution_id}/{lease_id}"
     changed = work.writes.get(key_for(Execution, execution_id))
@@ -152,12 +154,9 @@ def count_write(work: Work, execution_id: str, writes: FenceWrites) -> None:
         work.add(LeaseWrites(execution_id=execution_id, lease_id=lease_id, committed=committed))
 
 
-def keys_of_writes(command: Any) -> tuple[Key, ...]:
-    """Return the key of the record with which a command's fence is checked, if it lists any writes."""
-    fence = getattr(command, "fence", None)
-    if fence is None or fence.writes is None or not fence.writes.acknowledged:
-        return ()
-    return (key_for(LeaseWrites, f"{command.execution_id}/{fence.lease_id}"),)
+def key_of_writes(command: Any) -> Key:
+    """Return the key of the record with which the numbers in a command's fence are checked."""
+    return key_for(LeaseWrites, f"{command.execution_id}/{command.fence.lease_id}")
 
 
 def is_leased(execution: Execution, fence: LeaseFence) -> bool:
