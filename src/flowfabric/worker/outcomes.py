@@ -155,7 +155,9 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
                 if isinstance(outcome, CompleteExecutionArgs)
                 else await _command(leased, outcome, release)
             )
-            result = await _send(leased, command)
+            result = await leased.report(command)
+            if lease.stop_reason is Stop.ATTEMPT_TIMEOUT and lease.watches_timeout:
+                result = await _repeat_timeout(leased, command, result)
         except HeldBackInterrupt as refused:
             outcome = HeldBack(refused.reason)
             result = await leased.report(await _command(leased, outcome, release))
@@ -168,28 +170,25 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
             "the outcome of %s could not be recorded, so the execution will run again", execution_id
         )
     else:
-        if type(result) is ExecutionCompleted:
-            if result.unread_signals:
-                unread = "%s has completed without reading the signals that it accepted: %s"
-                log.warning(unread, execution_id, ", ".join(result.unread_signals))
-        elif isinstance(outcome, Failed) and isinstance(result, TerminalFailed):
+        if type(result) is ExecutionCompleted and result.unread_signals:
+            unread = "%s has completed without reading the signals that it accepted: %s"
+            log.warning(unread, execution_id, ", ".join(result.unread_signals))
+        elif type(outcome) is Failed and isinstance(result, TerminalFailed):
             log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
-        elif isinstance(outcome, Failed):
+        elif type(outcome) is Failed:
             log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
 
 
-async def _send(leased: LeasedEngine, command: Command[Any]) -> Any:
-    """Send an outcome. Repeat a timeout that is not due yet by the engine's estimate of the store's clock.
+async def _repeat_timeout(leased: LeasedEngine, command: Command[Any], result: Any) -> Any:
+    """Repeat a timeout that is not due yet by the engine's estimate of the store's clock.
 
     If the store's own timer waits for the worker, the attempt would otherwise end like that of a dead worker.
     """
-    lease, result = leased.lease, await leased.report(command)
-    is_awaited = lease.stop_reason is Stop.ATTEMPT_TIMEOUT and lease.watches_timeout
-    for delay_s in REPEAT_DELAYS_S if is_awaited else ():
+    for delay_s in REPEAT_DELAYS_S:
         if not isinstance(result, ExecutionAlreadyTerminal):
             break
         try:
-            await leased.report(lease.renewal())
+            await leased.report(leased.lease.renewal())
         except LEASE_LOST:
             break  # The store has ended the attempt.
         await asyncio.sleep(delay_s)

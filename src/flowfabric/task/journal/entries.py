@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.journal import (
@@ -25,8 +24,6 @@ if TYPE_CHECKING:
 
     from flowfabric.task.journal.checks import Checks
     from flowfabric.task.leases.engine import LeasedEngine
-
-_UNPROTECTED: Final = nullcontext()
 
 
 class Entries:
@@ -205,7 +202,10 @@ class Entries:
             **fields,
         )
         # Only a race or another group can cancel the write, and most steps are in none.
-        with recording() if current_cancel_scopes() else _UNPROTECTED:
+        if current_cancel_scopes():
+            with recording():
+                recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
+        else:
             recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
         if recorded.must_stop:
             self.leased.lease.note_stop(Stop.ROLLBACK)

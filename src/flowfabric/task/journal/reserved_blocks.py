@@ -37,7 +37,8 @@ def reservations_around() -> list[ReservedBlock]:
 
     A block is left out if a step lies between the block and the calling code.
     """
-    return [block for block in enclosing_reservations.get() if block.is_around_caller()]
+    blocks = enclosing_reservations.get()
+    return [block for block in blocks if block.is_around_caller()] if blocks else []
 
 
 def open_block_ids() -> tuple[str, ...]:

@@ -93,6 +93,8 @@ class LeasedEngine:
         mutes_logs: whether those records reach no log handler at all.
         resident: the worker's view of the handler, if it may stay in memory while it waits.
         notifier: the engine's notifier, which wakes waiters in this process.
+        has_codecs: whether the app transforms values before they are stored.
+        hides_values: whether the app's codecs hide values, so that no plain digest of a value may be stored.
     """
 
     _is_sending_logs = mutes_logs = False
@@ -105,6 +107,8 @@ class LeasedEngine:
         self.engine = engine
         self._outage = outage
         self.notifier = engine.notifier
+        self.has_codecs = engine.codecs is not None
+        self.hides_values = engine.codecs is not None and engine.codecs.hides
 
     async def execute(self, command: Command[R], *, is_finished_work: bool = False) -> R:
         """Execute a command under the lease, retrying it during an outage; see ``Lease.require_write``.
@@ -131,16 +135,6 @@ class LeasedEngine:
             if write is not None:
                 writes.end(write, outcome)
         return outcome
-
-    @property
-    def has_codecs(self) -> bool:
-        """Whether the app transforms values before they are stored."""
-        return self.engine.codecs is not None
-
-    @property
-    def hides_values(self) -> bool:
-        """Whether the app's codecs hide values, so that no plain digest of a value may be stored."""
-        return self.engine.codecs is not None and self.engine.codecs.hides
 
     async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
         """Apply the app's codecs to a value. A failure is retried, because the work is done already.
