@@ -1,6 +1,7 @@
 """The store's clock and its mark."""
 
 import logging
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -79,3 +80,17 @@ async def test_after_a_large_step_back_the_next_commit_lowers_the_mark(store: An
     assert len(steps) == 1
     store.clock = clock_at(NOW - 3_601_000)
     assert await store.now() == NOW - 3_600_000
+
+
+@pytest.mark.parametrize(
+    ("later_s", "reported_ms", "estimate_ms"),
+    [(1 / 32, 1_020, 1_031), (1 / 32, 1_040, 1_040), (1 / 32, 900, 900), (1 / 8, 1_100, 1_100)],
+    ids=["slower reply", "quicker reply", "clock set back", "first reply too old"],
+)
+def test_the_quickest_recent_reply_gives_the_time(monkeypatch, later_s, reported_ms, estimate_ms):
+    told, local = ServerTime(), SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("flowfabric.stores.clock.time", local)
+    told.update(0, 0, 1_000)
+    local.monotonic = lambda: later_s
+    told.update(0, 0, reported_ms)
+    assert told.now(StoreClock()) == estimate_ms

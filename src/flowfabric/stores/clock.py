@@ -45,34 +45,37 @@ class ServerTime:
     """A short-lived cache of the database server's time.
 
     The server's replies include its time, so a separate query is rarely needed. The time is extrapolated from
-    the arrival of the reply: it is never ahead of the server's clock, and lags by at most that reply's
-    network latency.
+    the arrival of a reply: it is never ahead of the server's clock, and lags by that reply's latency. A
+    commit's reply also waits for the disk, so a recent reply that was quicker is preferred.
     """
 
     def __init__(self) -> None:
         self._mark_ms = 0
         self._offset_ms = 0
         self._server_ms = 0
-        self._updated_at = -math.inf
+        self._read_at = self._updated_at = -math.inf
 
     def update(self, mark_ms: int, offset_ms: int, server_ms: int) -> None:
         """Cache the clock values from a server's reply.
 
         The values are the latest time seen by any commit, the offset set by tests, and the server's own time.
         """
-        self._mark_ms, self._offset_ms, self._server_ms = mark_ms, offset_ms, server_ms
-        self._updated_at = time.monotonic()
+        self._mark_ms, self._offset_ms, self._updated_at = mark_ms, offset_ms, time.monotonic()
+        elapsed_ms = (self._updated_at - self._read_at) * 1_000
+        if not 0 <= server_ms - self._server_ms < elapsed_ms <= SERVER_TIME_MS_MAX:
+            self._server_ms, self._read_at = server_ms, self._updated_at
 
     def forget(self) -> None:
         """Invalidate the cached time, so that the next read queries the server."""
-        self._updated_at = -math.inf
+        self._read_at = self._updated_at = -math.inf
 
     def now(self, clock: StoreClock) -> int | None:
         """Return the store's time, or None if the cached server time has expired."""
-        elapsed_ms = (time.monotonic() - self._updated_at) * 1_000
-        if elapsed_ms > SERVER_TIME_MS_MAX:
+        now = time.monotonic()
+        if (now - self._updated_at) * 1_000 > SERVER_TIME_MS_MAX:
             return None
-        return clock.read(self._mark_ms, self._offset_ms, server_ms=self._server_ms + int(elapsed_ms))
+        server_ms = self._server_ms + int((now - self._read_at) * 1_000)
+        return clock.read(self._mark_ms, self._offset_ms, server_ms=server_ms)
 
 
 class StoreClock:
