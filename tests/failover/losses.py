@@ -35,14 +35,16 @@ def postgres_promotion(stack, folder):
 
 def postgres_restore(stack, folder, *, is_data_only=False):
     server, schema = _own(stack, postgres.Server()), postgres.schema_of(folder)
-    tables = "SELECT string_agg(tablename, ',') FROM pg_tables WHERE schemaname = current_schema"
-    truncation = f"SET search_path = {schema}; DO $$ BEGIN EXECUTE 'TRUNCATE ' || ({tables}); END $$"
+    each = (
+        "SELECT string_agg('DELETE FROM ' || tablename, ';') FROM pg_tables WHERE schemaname = current_schema"
+    )
+    emptying = f"SET search_path = {schema}; DO $$ BEGIN EXECUTE ({each}); END $$"
 
     @asynccontextmanager
     async def losing():
         dump = _run_tool("pg_dump", *["--data-only"] * is_data_only, "-n", schema, server.url())
         yield
-        server.run(truncation if is_data_only else f"DROP SCHEMA {schema} CASCADE")
+        server.run(emptying if is_data_only else f"DROP SCHEMA {schema} CASCADE")
         _run_tool("psql", "-v", "ON_ERROR_STOP=1", server.url(), data=dump)
 
     return server.store(folder), losing
@@ -54,6 +56,18 @@ def _run_tool(name, *arguments, data=None):
 
 def postgres_data_restore(stack, folder):
     return postgres_restore(stack, folder, is_data_only=True)
+
+
+def valkey_reload(stack, folder):
+    server = _own(stack, valkey.Server(enable_debug_command="yes"))
+
+    @asynccontextmanager
+    async def losing():
+        assert server.ask("SAVE") == b"+OK"
+        yield
+        assert server.ask("DEBUG", "RELOAD", "NOSAVE") == b"+OK"
+
+    return server.store(folder), losing
 
 
 def sentinel_failover(stack, folder):
@@ -143,6 +157,7 @@ LOSSES = [
     postgres_promotion,
     postgres_restore,
     postgres_data_restore,
+    valkey_reload,
     sentinel_failover,
     sentinel_restore,
     cluster_failover,

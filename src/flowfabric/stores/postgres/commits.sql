@@ -177,7 +177,8 @@ $body$;
 -- 4. The log, but only if it is free. Otherwise the commit's events wait for their numbers in `pending_commit`.
 --
 -- An application's transaction (`is_borrowed`) may stay open, so it keeps neither the turnstile nor the log.
--- The result has `conflicts` or `held` if nothing was written. `conflicts` is empty if the commit's era is over.
+-- The result has `conflicts` or `held` if nothing was written. If the commit's era is over, `conflicts` is
+-- empty and `new_version` is the current era.
 CREATE OR REPLACE FUNCTION {schema}.apply_records(
     change jsonb, bytes bytea,
     OUT conflicts text[], OUT held text[], OUT seen_mark_ms bigint, OUT offset_ms bigint, OUT clock_ms bigint,
@@ -208,23 +209,24 @@ DECLARE
     wait_ms integer;
     is_current boolean;
     base bigint;
-    state_table oid;
     guard jsonb;
     marks record;
     is_numbered boolean;
     own {schema}.pending_commit;
 BEGIN
-    SELECT clock_lead_ms, version_base, tableoid,
+    SELECT clock_lead_ms, version_base,
         (server_started_at, table_oid) = (pg_postmaster_start_time(), tableoid) AND {schema}.has_database_mark()
-    INTO STRICT offset_ms, base, state_table, is_current FROM {schema}.state WHERE id = 1;
+    INTO STRICT offset_ms, base, is_current FROM {schema}.state WHERE id = 1;
     IF NOT is_current THEN
         PERFORM {schema}.skip_lost_numbers();
         SELECT version_base INTO STRICT base FROM {schema}.state WHERE id = 1;
     END IF;
-    -- The same sum as in `Statements.write_commit_and_read_era`.
-    IF (change -> 'era')::bigint <> base + pg_relation_filenode(state_table)::bigint THEN
-        conflicts := '{}';
-        RETURN;
+    IF change ? 'era' THEN  -- the same sum as in `Statements.read_era`
+        SELECT base + xmin::text::bigint INTO new_version FROM {schema}.reservation WHERE scope = '';
+        IF new_version IS DISTINCT FROM (change -> 'era')::bigint THEN
+            conflicts := '{}';
+            RETURN;
+        END IF;
     END IF;
     IF change ? 'suspects' THEN
         held := {schema}.held_keys(change -> 'suspects', NULL);

@@ -129,9 +129,11 @@ class Statements:
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
         self.write_commit: Final = f"SELECT * FROM {schema}.apply_records($1::text::jsonb, $2)"
-        # The base leaps after a failover or a restore. The file changes if the table is refilled.
-        era = f"SELECT version_base + pg_relation_filenode(tableoid)::bigint FROM {schema}.state"
-        self.write_commit_and_read_era: Final = f"SELECT *, ({era}) FROM ({self.write_commit}) AS result"
+        # The base leaps after a failover or a restore. Restoring only the rows rewrites the database's mark.
+        self.read_era: Final = (
+            f"SELECT max(version_base + mark.xmin::text::bigint) FROM {schema}.state, "
+            f"{schema}.reservation AS mark WHERE scope = ''"
+        )
         # Use a single statement, so that all rows come from one snapshot. The clock row is last, so that the
         # clock is read after the records.
         clock = f"SELECT NULL, ({_WAITS_FOR_STANDBY})::int, NULL, {times}, {is_current} {now}"

@@ -139,7 +139,7 @@ class PostgresStore(PackedLog):
         self._commit_permits = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._pending = PendingCommits(self._connections, self._statements)
         self._suspects = Suspects()
-        self._era = 0
+        self._era: int | None = None
         self._opening = False
         self._created_at: str | None = None
 
@@ -174,6 +174,7 @@ class PostgresStore(PackedLog):
             raise renamed_schema(self.settings)
         self._statements = Statements(quoted(self.settings.schema), store_format=self._format)
         await self._require_no_clock_offset()
+        ((self._era,),) = await self._connections.fetch(self._statements.read_era)
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
         self._commit_permits = asyncio.Semaphore(COMMITS_AT_ONCE)
         self._pending = PendingCommits(self._connections, self._statements)
@@ -407,14 +408,14 @@ class PostgresStore(PackedLog):
         )
         async with self._commit_permits:
             (row,) = await self._commit_with_retry(values)
-        conflicts, held, mark_ms, offset_ms, clock_ms, version, has_notified, *era = row
+        conflicts, held, mark_ms, offset_ms, clock_ms, version, has_notified = row
         if notify is not None and not has_notified:
             changes.withdraw_notification()
         if conflicts == []:
-            self._era = 0
+            self._era = version
             self.statistics.conflicts += 1
             raise Conflict(frozenset({ERA}))
-        commit.reported_era = self._era = era[0] if era else self._era
+        commit.reported_era = self._era or 0
         if conflicts or held:
             self.statistics.conflicts += 1
             keys = frozenset(map(restored_key, conflicts or held))
@@ -436,15 +437,14 @@ class PostgresStore(PackedLog):
 
     async def _commit_with_retry(self, values: list[Any]) -> list[Any]:
         """Send a commit, retrying after a serialisation failure or a deadlock."""
-        sql = self._statements.write_commit if self._era else self._statements.write_commit_and_read_era
         for _ in range(SENDS_MAX - 1):
             try:
-                return await self._fetch(sql, values)
+                return await self._fetch(self._statements.write_commit, values)
             except errors.StoreError as error:
                 if error.__cause__ is None or not is_retryable(error.__cause__):
                     raise
             self.statistics.resends += 1
-        return await self._fetch(sql, values)
+        return await self._fetch(self._statements.write_commit, values)
 
     async def rewrite_entries(self, rewrites: list[Rewrite], trimmed: int, upto: int) -> None:
         if self._format < STORE_FORMAT:

@@ -59,7 +59,7 @@ class Keys:
         """The key of the hash that holds the shard's state.
 
         The hash holds the commit, event and trim counters, the latest time seen by a commit, the clock
-        offset, the layout version, the era, and the server's replication id that the counters belong to.
+        offset, the layout version, and the server's replication id that the counters belong to.
         """
         self._record = f"{tag}record:"
         self._listing = f"{tag}keys:"

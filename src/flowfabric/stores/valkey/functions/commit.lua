@@ -40,12 +40,11 @@ local function commit(keys, arguments)
   end
 
   skip_lost_numbers(keys[1])
-  local state = call('HMGET', keys[1], 'mark_ms', 'clock_offset_ms', 'commits', 'events', 'put_out', 'era')
-  local era = tonumber(state[6] or 0)
+  local state = call('HMGET', keys[1], 'mark_ms', 'clock_offset_ms', 'commits', 'events', 'put_out', 'histories')
+  local era = current_era(tonumber(state[6] or 0))
   if plan.era ~= 0 and plan.era ~= era then
     return {0}
   end
-  era = era ~= 0 and era or new_era()
   local mark, offset = tonumber(state[1] or 0), tonumber(state[2] or 0)
   local version, last, position = text((state[3] or 0) + 1), tonumber(state[4] or 0), tonumber(state[5] or 0)
   local args, head = {}, version .. ':'
@@ -86,7 +85,7 @@ local function commit(keys, arguments)
   -- The clock's high-water mark never goes back, unless it is so far ahead that a spike must have set it.
   local clock = plan.clock_ms or server_clock_ms()
   local lag = mark - (clock + offset)
-  call('HSET', keys[1], 'commits', version, 'events', text(last), 'put_out', text(position), 'era', text(era),
+  call('HSET', keys[1], 'commits', version, 'events', text(last), 'put_out', text(position),
     'mark_ms', text(lag > 0 and lag <= plan.step_back_ms_max and mark or clock + offset))
   call('PUBLISH', plan.channel, plan.notice)
   return {1, mark, offset, clock, version, position, era}

@@ -77,13 +77,20 @@ local function skip_lost_numbers(state)
     end
   end
   if known ~= current then
-    server.call('HSET', state, 'history', current, 'era', '0')  -- the next commit begins an era
+    server.call('HSET', state, 'history', current)
+    server.call('HINCRBY', state, 'histories', 1)
   end
 end
 
--- Return a number for a new era. The replication id tells servers apart, and the clock one server's eras.
-local function new_era()
-  return server_clock_ms() * 1000 + tonumber(string.sub(current_history(), 1, 7), 16)
+local era_history, era_base
+
+-- Return a shard's era, given the number of histories that it has had. The base is kept only in memory, because
+-- loading a snapshot reloads this library but may keep the replication id.
+local function current_era(histories)
+  if era_history ~= history then
+    era_history, era_base = history, server_clock_ms() * 1000 + tonumber(string.sub(history, 1, 7), 16)
+  end
+  return era_base + histories
 end
 
 -- Return a function that yields the list's next value, or its next `count` values, on each call.
