@@ -44,11 +44,12 @@ class BudgetTallies:
         # That ledger only takes over amounts that were counted before.
         if ledger.spender == FORGOTTEN:
             return
-        spent = ledger.settled - before.settled if isinstance(before, BudgetLedger) else ledger.settled
+        earlier = before.settled if isinstance(before, BudgetLedger) else {}
         day, hour = (ledger.namespace, ledger.budget_id, now - now % DAY_MS), now % DAY_MS * HOURS // DAY_MS
-        for dimension, amount in spent.items():
-            hours = self._counted.setdefault(day, {}).setdefault(dimension, [0] * HOURS)
-            hours[hour] = min(hours[hour] + amount, SAFE_INTEGER_MAX)
+        for dimension, amount in ledger.settled.items():
+            if (growth := amount - earlier.get(dimension, 0)) > 0:
+                hours = self._counted.setdefault(day, {}).setdefault(dimension, [0] * HOURS)
+                hours[hour] = min(hours[hour] + growth, SAFE_INTEGER_MAX)
 
     def unsaved(self) -> list[AddBudgetTallyArgs]:
         """Return the unacknowledged additions, and the later spending as additions with higher numbers."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -92,6 +92,7 @@ class Budget(Record):
         return budget_identity(self.budget_id)
 
 
+@lru_cache(maxsize=4_096)
 def budget_identity(budget_id: str) -> str:
     """Return a budget's identity, which is also the prefix of its related records' identities."""
     return f"{{b:{flow_partition(budget_id, BUDGET_PARTITIONS)}}}:{budget_id}"
@@ -211,12 +212,18 @@ class BudgetLedger(Record):
     @property
     def reserved(self) -> dict[str, int]:
         """The sum of the open reservations."""
-        return dict(sum((Counter(held.amounts) for held in self.open_reservations), Counter[str]()))
+        total: dict[str, int] = {}
+        for held in self.reservations:
+            for name, amount in held.amounts.items():
+                if amount and not held.has_lapsed:
+                    total[name] = total.get(name, 0) + amount
+        return total
 
     @property
-    def settled(self) -> Counter[str]:
+    def settled(self) -> dict[str, int]:
         """The amounts spent, without the open reservations."""
-        return Counter(self.spent) - Counter(self.reserved)
+        reserved = self.reserved
+        return {name: max(0, amount - reserved.get(name, 0)) for name, amount in self.spent.items()}
 
     @property
     def identity(self) -> str:
