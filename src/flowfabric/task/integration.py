@@ -19,6 +19,7 @@ from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, curre
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.paid_calls import PaidCall, UnrecordedAnswer, beside_paid_calls, has_counted
 from flowfabric.task.calls.steps import run_step
+from flowfabric.task.calls.text_frames import FRAME_CHARS_MAX, TextFrames
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import ReturnedFailures
 from flowfabric.task.journal.step_values import return_type, step_bytes, value_from_bytes
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
 __all__ = [
+    "FRAME_CHARS_MAX",
     "Integration",
     "LibraryStep",
     "PaidCall",
@@ -102,6 +104,10 @@ class Integration:
     def paid_call(self, name: str, reserve: Mapping[str, int] | None) -> PaidCall:
         """Return the meter for one paid call, to be entered inside the call's step."""
         return PaidCall(self._runtime, name, reserve)
+
+    def text_frames(self, frame_type: str, correlation_id: str | None) -> TextFrames:
+        """Return a writer that stores text as frames, without waiting for the store after each piece."""
+        return TextFrames(self._runtime, frame_type, correlation_id)
 
     def has_counted(self, answer_id: str) -> bool:
         """Return whether this execution has counted an answer that can be fetched again."""

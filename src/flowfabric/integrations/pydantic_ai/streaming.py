@@ -11,13 +11,10 @@ from pydantic_ai import RunContext
 from pydantic_ai.exceptions import ModelConnectionError
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
-from flowfabric.contracts.limits import FRAME_BYTES_MAX
 from flowfabric.integrations.pydantic_ai.context import find_context
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task import Task
-
-FRAME_CHARS_MAX: Final = FRAME_BYTES_MAX // 4
-"""The maximum number of characters in a frame. A character takes up to four bytes in UTF-8."""
+from flowfabric.task.integration import FRAME_CHARS_MAX, Integration
 
 _SEND_FINISH_REASONS: Final = frozenset(
     {"anthropic", "azure", "bedrock", "deepseek", "google", "groq", "mistral", "openai", "openrouter", "xai"}
@@ -31,6 +28,8 @@ _ends: Final[ContextVar[list[str | None] | None]] = ContextVar("flowfabric_answe
 async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStreamEvent]) -> None:
     """Emit the model's text as ``token`` frames. Pass this function as the ``event_stream_handler``.
 
+    Tokens that arrive while a frame is being stored share the next frame.
+
     Each response is enclosed in two empty frames, ``answer_start`` and ``answer_end``. An interrupted
     response has no ``answer_end``. The frames of a model request and its retries share one
     ``correlation_id``.
@@ -40,16 +39,20 @@ async def emit_tokens(context: RunContext[Any], events: AsyncIterable[AgentStrea
         return
     task, has_started = agent.task, False
     request = task.step_key if is_inside_step() else None
-    async for event in events:
-        if isinstance(event, PartStartEvent) and not has_started:
-            has_started = True
-            await task.emit("answer_start", "", correlation_id=request)
-        match event:
-            case (
-                PartStartEvent(part=TextPart(content=text))
-                | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
-            ):
-                await emit_text(task, "token", text, request)
+    async with Integration(task).text_frames("token", request) as tokens:
+        async for event in events:
+            if isinstance(event, PartStartEvent) and not has_started:
+                has_started = True
+                await task.emit("answer_start", "", correlation_id=request)
+            match event:
+                case (
+                    PartStartEvent(part=TextPart(content=text))
+                    | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
+                ):
+                    if request is None:  # Outside its step, a response is complete and comes in whole parts.
+                        await emit_text(task, "token", text, request)
+                    else:
+                        await tokens.write(text)
     if has_started and (ends := _ends.get()) is not None:
         ends.append(request)
     elif has_started:

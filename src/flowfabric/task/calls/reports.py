@@ -2,22 +2,42 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import encode_value
 from flowfabric.contracts.executions import UpdateProgressArgs
 from flowfabric.contracts.streams import AppendFrameArgs, DurableMode, StreamMode
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from flowfabric.task.runtime import Runtime
+
+before_emit: Final[ContextVar[Callable[[], Awaitable[None]] | None]] = ContextVar(
+    "flowfabric_before_emit", default=None
+)
+"""A function that waits for the text that a new frame must not overtake; see ``text_frames``."""
 
 
 async def emit(
     runtime: Runtime, frame_type: str, payload: Any, correlation_id: str | None, mode: StreamMode | None
 ) -> None:
     """Implement ``Task.emit``."""
+    frame = new_frame(runtime, frame_type, payload, correlation_id, mode)
+    async with runtime.journal.unjournalled("emit"):
+        if (until_sent := before_emit.get()) is not None:
+            await until_sent()
+        async with runtime.frames.admitted():
+            await runtime.leased.execute(frame)
+
+
+def new_frame(
+    runtime: Runtime, frame_type: str, payload: Any, correlation_id: str | None, mode: StreamMode | None
+) -> AppendFrameArgs:
+    """Return the command that appends a frame under the current lease."""
     data, encoding = (payload.encode(), "utf8") if isinstance(payload, str) else encode_value(payload)
-    frame = AppendFrameArgs(
+    return AppendFrameArgs(
         execution_id=runtime.execution_id,
         attempt_index=runtime.claim.attempt_index,
         lease_id=runtime.claim.lease_id,
@@ -29,8 +49,6 @@ async def emit(
         correlation_id=correlation_id,
         mode=mode or DurableMode(),
     )
-    async with runtime.journal.unjournalled("emit"), runtime.frames.admitted():
-        await runtime.leased.execute(frame)
 
 
 async def progress(runtime: Runtime, percent: int | None, message: str | None) -> None:
