@@ -414,6 +414,7 @@ class Flow:
             flow_kind=self.kind,
             namespace=submissions.namespace,
             executions=tuple(executions),
+            has_generated_id=not idempotency_key,
             member_names=tuple("".join(filter(str.isprintable, name))[:NAME_CHARS_MAX] for name in ids),
             edges=tuple(
                 NewEdge(

@@ -428,6 +428,11 @@ class SubmitFlowArgs(Command[SubmitFlowResult]):
     seal: bool = True
     member_names: Annotated[tuple[OptionalName, ...], Meta(max_length=MEMBERS_PER_REQUEST_MAX)] = ()
     """The members' display names for lists and graphs, in the same order as ``executions``."""
+    has_generated_id: bool = False
+    """Whether the client has generated ``flow_id`` for this submission, so that only a resend can repeat it.
+
+    Other flows are also recognised in another form, such as with members given by name instead of by handler.
+    """
 
     def validate(self) -> None:
         """Reject duplicate ids, oversized inputs and members with idempotency keys.

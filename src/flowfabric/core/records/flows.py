@@ -51,7 +51,10 @@ class Flow(Record):
     submission_sha256: bytes = b""
     """A digest of the command that submitted the whole flow. Empty if the flow was built step by step."""
     calls_sha256: bytes = b""
-    """The same digest with the members' arguments in place of their inputs' bytes. Empty before format 4."""
+    """The same digest with the members' arguments in place of their inputs' bytes.
+
+    Empty before format 4, and if the client has generated the flow's id.
+    """
     given_sha256: bytes = b""
     """``calls_sha256`` without the options that handlers supply, if the flow has an idempotency key."""
     reduced_sha256: bytes = b""

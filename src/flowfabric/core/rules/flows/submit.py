@@ -171,7 +171,8 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
         _input_digest(one, member.input_sha256) for one, member in zip(executions, members, strict=True)
     ]
     flow.submission_sha256 = submission_digest(args, digests, "digests")
-    flow.calls_sha256 = _calls_digest(work, args)
+    if not args.has_generated_id:
+        flow.calls_sha256 = _calls_digest(work, args)
     if is_keyed(flow):
         flow.given_sha256 = _calls_digest(work, args, is_as_given=True)
         if any(submission.reduced_digest for submission in args.executions):
