@@ -244,6 +244,13 @@ EXCEPTION WHEN undefined_function THEN  -- only stores that were in format 3 or 
 END $body$;
 """
 
+# A payload is compressed as before, but stays in its row if it then fits into a page, which saves the rows
+# and index entries of the TOAST table. A higher `toast_tuple_target` would also turn the compression off.
+# The key must be PLAIN, or PostgreSQL would move it out of the row before it compresses the payload.
+_INLINE_PAYLOADS: Final = """
+ALTER TABLE {schema}.large_record ALTER key SET STORAGE PLAIN, ALTER data SET STORAGE MAIN;
+"""
+
 _FUNCTIONS: Final = "".join(
     files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
     for name in ("log", "locks", "commits", "queues")
@@ -294,21 +301,27 @@ MIGRATIONS: Final = (
         _FORMAT_4,
         replaced="de88bf415d61b5957175cf18d63ca094b617e5de66cb5423292abb22456a8dc4",
     ),
-    Migration(10, "format 5: records of retries that older programs would misread", _FORMAT_5 + _FUNCTIONS),
+    Migration(
+        10,
+        "format 5: records of retries that older programs would misread",
+        _FORMAT_5 + _INLINE_PAYLOADS + _FUNCTIONS,
+    ),
 )
 
 _READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, len(MIGRATIONS): STORE_FORMAT}
 """The formats that can be read without an upgrade, by the number of applied migrations."""
 
-# Running processes lock these two tables in either order. Waiting for one while holding the other could
-# deadlock, so release the first whenever the second is not free in time.
-_LOCK_COUNTERS: Final = """
+# Running processes lock these tables in any order. Waiting for one while holding another could deadlock, so
+# release `state` whenever the others are not free in time. That time is too short to make an autovacuum give
+# way, so the payloads first get a weaker lock, which blocks no load or commit.
+_LOCK_TABLES: Final = """
 DO $body$ BEGIN
     WHILE to_regclass($name${schema}.tick$name$) IS NOT NULL LOOP
+        LOCK TABLE {schema}.large_record IN SHARE UPDATE EXCLUSIVE MODE;
         BEGIN
             LOCK TABLE {schema}.state;
             SET LOCAL lock_timeout = 50;
-            LOCK TABLE {schema}.tick;
+            LOCK TABLE {schema}.large_record, {schema}.tick;
             SET LOCAL lock_timeout = 0;
             EXIT;
         EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
@@ -476,7 +489,7 @@ async def _apply(connection: Any, schema: str, migrations: list[Migration]) -> N
     if not await connection.fetchval("SELECT true FROM pg_catalog.pg_namespace WHERE nspname = $1", schema):
         await connection.execute(f"CREATE SCHEMA {name}")
     await connection.execute(_MIGRATION_TABLE.replace("{schema}", name))
-    await connection.execute(_LOCK_COUNTERS.replace("{schema}", name), timeout=MIGRATION_S)
+    await connection.execute(_LOCK_TABLES.replace("{schema}", name), timeout=MIGRATION_S)
     for migration in migrations:
         await connection.execute(migration.script.replace("{schema}", name), timeout=MIGRATION_S)
         await connection.execute(
