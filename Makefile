@@ -73,8 +73,8 @@ format: $(READY) ## format the code and repair what the linter can
 	@$(PY) -m ruff check --fix-only --exit-zero $(CODE)
 	@$(PY) -m ruff format $(CODE)
 
-bench: $(READY) $(if $(ARGS),,peers) ## run the benchmarks; without ARGS, make peers comes first
-	@$(PY) -m bench $(ARGS)
+bench: $(READY) $(if $(findstring --peers,$(or $(ARGS),--peers)),.bench-venv/.ready) ## run the benchmarks; without ARGS, all of them and those of make peers
+	@$(PY) -m bench $(or $(ARGS),--peers)
 
 peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer, dbos and absurd
 	@$(PY) -m bench.peers $(ARGS)

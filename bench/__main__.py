@@ -1,6 +1,6 @@
 """``python -m bench [NAME ...]``: run benchmarks and print their figures.
 
-Exits with 1 if a figure is on the wrong side of its bound.
+Runs all of them, and then exits with 1 if one has failed or missed a goal.
 """
 
 from __future__ import annotations
@@ -8,86 +8,74 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import json
-import platform
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
 from functools import partial
 from importlib import import_module
-from itertools import chain
-from pathlib import Path
 
 import msgspec
 
-from bench import scale
+from bench import peers, scale
+from bench.report import Benchmark, report
 from bench.rig import StoreSetup
 from bench.rounds import add_options
-from bench.scene import Figure, fresh_place, fresh_postgres, fresh_sqlite, fresh_valkey, fsync_us, task_us
+from bench.scene import Figure, fresh_place
 
 NAMES = (
     "startup",
     "calls",
+    "records",
     "core",
     "throughput",
     "latency",
     "steps",
     "flows",
     "locks",
+    "tenants",
     "offload",
     "server",
     "page",
     "crowd",
     "retention",
     "growth",
+    "tokens",  # last, because its imports would lengthen the garbage collections of the others
 )
 VALKEY_NAMES = ("memory", "client")
-"""Those that only make sense on a Valkey server, and are only run when asked for."""
+"""The benchmarks that need a Valkey server. They start one unless a store is chosen."""
 
 
 def main() -> int:
-    """Run what was asked for, and say how it went."""
+    """Run the chosen benchmarks, and return the exit status."""
     arguments = _parse()
-    print(f"Python {platform.python_version()}")
-    print(f"this machine: one asyncio task {task_us():.1f} us, one fdatasync {fsync_us():.0f} us")
-    found: list[Figure] = []
-    for figure in chain(_measure_alone(arguments), _measure_at_scale(arguments)):
-        print(_line(figure), flush=True)
-        found.append(figure)
-    if arguments.json:
-        Path(arguments.json).write_bytes(json.dumps([msgspec.to_builtins(f) for f in found]).encode())
-    missed = [figure.name for figure in found if not figure.holds]
-    if missed:
-        print(f"missed: {', '.join(missed)}")
-    return 1 if missed else 0
+    return report(_benchmarks(arguments), arguments.json)
 
 
-def _measure_alone(arguments: argparse.Namespace) -> Iterator[Figure]:
-    """Run the chosen benchmarks that this process drives through a store's URL."""
-    names = [name for name in arguments.names if name not in scale.COMPARISONS]
-    if not names:
-        return
-    with _places(arguments) as fresh:
-        for name in names:
-            with fresh() as url:
-                figures = _run(name, url, uvloop=arguments.uvloop)
-            if arguments.url is not None:  # the bounds are those of a store on this machine's disk
-                figures = [msgspec.structs.replace(figure, floor=None, ceiling=None) for figure in figures]
-            yield from figures
-
-
-def _measure_at_scale(arguments: argparse.Namespace) -> Iterator[Figure]:
-    """Run the chosen comparisons, each of which starts its own servers."""
+def _benchmarks(arguments: argparse.Namespace) -> Iterator[Benchmark]:
+    for name in peers.COMPARISONS if arguments.peers else ():
+        yield name, partial(peers.measure, name, arguments)
+    compare = partial(
+        scale.measure,
+        rounds=arguments.rounds,
+        seconds=arguments.seconds,
+        size=arguments.count,
+        baseline=arguments.baseline,
+    )
     for name in arguments.names:
-        for store in _stores_of(name, arguments) if name in scale.COMPARISONS else ():
-            yield from scale.measure(
-                name,
-                store,
-                rounds=arguments.rounds,
-                seconds=arguments.seconds,
-                size=arguments.count,
-                baseline=arguments.baseline,
-            )
+        if name in scale.COMPARISONS:
+            yield from ((name, partial(compare, name, store)) for store in _stores_of(name, arguments))
+        else:
+            yield name, partial(_measure_alone, name, arguments)
+
+
+def _measure_alone(name: str, arguments: argparse.Namespace) -> list[Figure]:
+    """Run a benchmark that this process drives through a store's URL."""
+    measure = import_module(f"bench.{name}").measure
+    factory = import_module("uvloop").new_event_loop if arguments.uvloop else None
+    with _fresh_store(name, arguments) as url, asyncio.Runner(loop_factory=factory) as runner:
+        figures: list[Figure] = runner.run(measure(url))
+    if arguments.url is not None:  # the goals are those of a store on this machine's disk
+        return [msgspec.structs.replace(figure, floor=None, ceiling=None) for figure in figures]
+    return figures
 
 
 def _stores_of(name: str, arguments: argparse.Namespace) -> list[StoreSetup]:
@@ -102,22 +90,22 @@ def _stores_of(name: str, arguments: argparse.Namespace) -> list[StoreSetup]:
 
 
 @contextlib.contextmanager
-def _places(arguments: argparse.Namespace) -> Iterator[Callable[[], AbstractContextManager[str]]]:
-    """What makes a fresh place in the store that was asked for."""
+def _fresh_store(name: str, arguments: argparse.Namespace) -> Iterator[str]:
+    """Print a benchmark's heading, and yield the URL of an empty store of the chosen kind."""
     if arguments.url is not None:
-        print(arguments.url.partition("://")[0])
-        yield partial(fresh_place, arguments.url)
-    elif arguments.postgres:
-        print("PostgreSQL on this machine, synchronous_commit=on")
-        with fresh_postgres() as url:
-            yield partial(fresh_place, url)
-    elif arguments.valkey:
-        print(f"Valkey on this machine, appendonly=yes, appendfsync={arguments.valkey}")
-        with fresh_valkey(arguments.valkey) as url:
-            yield partial(fresh_place, url)
+        label, server = arguments.url.partition("://")[0], contextlib.nullcontext(arguments.url)
     else:
-        print("SQLite, synchronous=FULL")
-        yield fresh_sqlite
+        is_valkey = arguments.valkey or name in VALKEY_NAMES
+        kind = "postgres" if arguments.postgres else "valkey" if is_valkey else "sqlite"
+        setup = StoreSetup(kind, appendfsync=arguments.valkey or "everysec")
+        label, server = str(setup), setup.start()
+    print(f"\n{name}: {label}", flush=True)
+    with server as url:
+        if arguments.url is None and kind == "sqlite":
+            yield url
+        else:
+            with fresh_place(url) as place:
+                yield place
 
 
 def _parse() -> argparse.Namespace:
@@ -126,9 +114,9 @@ def _parse() -> argparse.Namespace:
         "names",
         nargs="*",
         metavar="NAME",
-        help=f"of {', '.join(NAMES)} and the comparisons {', '.join(scale.COMPARISONS)}; all when absent; "
-        f"with --valkey also {', '.join(VALKEY_NAMES)}",
+        help=f"of {', '.join((*scale.COMPARISONS, *VALKEY_NAMES, *NAMES))}; all when absent",
     )
+    parser.add_argument("--peers", action="store_true", help="first run the comparisons of make peers")
     parser.add_argument("--uvloop", action="store_true", help="use uvloop")
     place = parser.add_mutually_exclusive_group()
     place.add_argument(
@@ -154,26 +142,9 @@ def _parse() -> argparse.Namespace:
             parser.error(f"unknown name {name!r}")
         if name in scale.COMPARISONS and not _stores_of(name, arguments):
             parser.error(f"{name} cannot run on this store")
-    arguments.names = arguments.names or [*NAMES, *scale.COMPARISONS]
+    on_valkey = () if arguments.postgres or arguments.url else VALKEY_NAMES
+    arguments.names = arguments.names or [*scale.COMPARISONS, *on_valkey, *NAMES]
     return arguments
-
-
-def _run(name: str, url: str, *, uvloop: bool) -> list[Figure]:
-    measure = import_module(f"bench.{name}").measure
-    factory = import_module("uvloop").new_event_loop if uvloop else None
-    with asyncio.Runner(loop_factory=factory) as runner:
-        figures: list[Figure] = runner.run(measure(url))
-    return figures
-
-
-def _line(figure: Figure) -> str:
-    bound = ""
-    if figure.floor is not None:
-        bound = f"floor {figure.floor:,.{0 if figure.floor >= 100 else 1}f}"
-    if figure.ceiling is not None:
-        bound = f"ceiling {figure.ceiling:,g}"
-    verdict = "" if not bound else ("ok" if figure.holds else "MISSED")
-    return f"{figure.name:<44} {figure.value:>10,.2f} {figure.unit:<4} {bound:<16} {verdict:<7} {figure.note}"
 
 
 if __name__ == "__main__":

@@ -11,9 +11,7 @@ JOBS = 400
 
 
 async def measure(url: str) -> list[Figure]:
-    routed = Figure(
-        name=f"{ROUTED_WORKERS} workers, routed", value=await _routed(url), unit="1/s", floor=1_500
-    )
+    routed = Figure(name=f"{ROUTED_WORKERS} workers, routed", value=await _routed(url), unit="1/s")
     figures = [routed]
     for name, is_apart in (("of one app", False), ("with an app each", True)):
         few, many = [await _drained(url, workers, is_apart=is_apart) for workers in (20, 200)]

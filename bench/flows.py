@@ -31,7 +31,7 @@ async def measure(url: str, *, flows: int = FLOWS, parents: int = PARENTS) -> li
         chain_conflicts = store.take_conflicts()
         seconds = await run_fan_in(scene, parents)
     return [
-        Figure(name=f"flows of {CHAIN} members in a row", value=rate, unit="1/s", floor=100),
+        Figure(name=f"flows of {CHAIN} members in a row", value=rate, unit="1/s"),
         Figure(name="conflicts a flow", value=chain_conflicts / (flows * 1.1), unit=""),
         Figure(name=f"join of {parents:,} parents", value=parents / seconds, unit="1/s", note="parents"),
         Figure(name="conflicts a parent", value=store.take_conflicts() / parents, unit="", ceiling=0.1),

@@ -18,9 +18,9 @@ async def measure(url: str, *, rounds: int = ROUNDS) -> list[Figure]:
         submits = await submit_latencies(scene, rounds)
         signals = await signal_latencies(scene, rounds)
     return [
-        Figure(name="submit to handler, p50", value=percentile(submits, 0.5), unit="ms", ceiling=5),
+        Figure(name="submit to handler, p50", value=percentile(submits, 0.5), unit="ms"),
         Figure(name="submit to handler, p99", value=percentile(submits, 0.99), unit="ms"),
-        Figure(name="signal to handler, p50", value=percentile(signals, 0.5), unit="ms", ceiling=5),
+        Figure(name="signal to handler, p50", value=percentile(signals, 0.5), unit="ms"),
         Figure(name="signal to handler, p99", value=percentile(signals, 0.99), unit="ms"),
     ]
 

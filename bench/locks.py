@@ -50,7 +50,7 @@ async def measure(url: str, *, keys: int = KEYS, requests: int = REQUESTS) -> li
     early, late = map(median, zip(*times, strict=True))
     return [
         Figure(name=f"locked runs with {keys:,} keys", value=locked_rate, unit="1/s"),
-        Figure(name="locked runs against plain runs", value=locked_rate / plain_rate, unit="x", floor=0.4),
+        Figure(name="locked runs against plain runs", value=locked_rate / plain_rate, unit="x"),
         Figure(name=f"request {requests:,} to a key", value=late * 1_000, unit="ms"),
         Figure(name=f"request {requests:,} against request 10", value=late / early, unit="x", ceiling=1.2),
     ]

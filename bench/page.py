@@ -236,7 +236,7 @@ async def time_paths(url: str, samples: int) -> list[Figure]:
                     times.append(1_000 * (time.perf_counter() - begun))
                     assert answer.status_code < 400, (path, answer.text)
                 note = f"{answer.num_bytes_downloaded / 1_000:.1f} kB"
-                figures.append(Figure(name=path, value=median(times), unit="ms", ceiling=100, note=note))
+                figures.append(Figure(name=path, value=median(times), unit="ms", note=note))
     return figures
 
 
@@ -263,18 +263,15 @@ async def measure(url: str, *, count: int = COUNT, samples: int = SAMPLES) -> li
     return [*figures, Figure(name=name, value=large / small, unit="x", ceiling=1.1, note=note)]
 
 
-async def main(url: str) -> int:
-    """Time each path in a store that is kept, and return 1 if one misses its goal."""
+async def main(url: str) -> None:
+    """Time each path in a store that is kept."""
     async with Engine(store_for(url)) as engine:
         is_filled = bool(await find_archive(engine))
     if not is_filled:
         await fill(url, COUNT)
-    figures = await time_paths(url, SAMPLES)
-    for figure in figures:
-        verdict = "ok" if figure.holds else "MISSED"
-        print(f"{figure.name:<60} {figure.value:>6.0f} ms {verdict:<7} {figure.note}")
-    return int(not all(figure.holds for figure in figures))
+    for figure in await time_paths(url, SAMPLES):
+        print(f"{figure.name:<60} {figure.value:>6.0f} ms {figure.note}")
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(main(sys.argv[1])))
+    asyncio.run(main(sys.argv[1]))

@@ -4,37 +4,43 @@ The names of stores stand for plain jobs on that store.
 """
 
 import argparse
+import sys
+from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple
 
 from bench import workflows
 from bench.jobs import plain_jobs
+from bench.report import report
 from bench.rig import StoreSetup
 from bench.rounds import Variant, Workload, add_options, compare, first
-from bench.scene import fsync_us, task_us
+from bench.scene import Figure
 
 
 class Comparison(NamedTuple):
     workload: Workload
     store: StoreSetup
     size: int
-    peers: tuple[str, ...]
+    peers: Mapping[str, float | None]
+    """Each peer, with the goal for FlowFabric's speed divided by the peer's."""
 
 
 POSTGRES = StoreSetup("postgres")
 SLOW_DISK = StoreSetup("postgres", is_remote=True, flush_ms=10)
 COMPARISONS = {
-    "valkey": Comparison(plain_jobs, StoreSetup("valkey"), 8_000, ("dramatiq", "taskiq")),
-    "postgres": Comparison(plain_jobs, POSTGRES, 8_000, ("pgqueuer", "dbos")),
-    "sqlite": Comparison(plain_jobs, StoreSetup("sqlite"), 8_000, ("dbos",)),
-    "ten-steps": Comparison(workflows.ten_steps, POSTGRES, 64, ("dbos",)),
-    "signal-loop": Comparison(workflows.signal_loop, POSTGRES, 1_000, ("dbos",)),
-    "polling-loop": Comparison(workflows.polling_loop, POSTGRES, 1_000, ("dbos",)),
-    "slow-disk": Comparison(partial(workflows.naps, kind="nap_steps", slots=2), SLOW_DISK, 8, ("absurd",)),
+    "valkey": Comparison(plain_jobs, StoreSetup("valkey"), 8_000, {"dramatiq": 1.8, "taskiq": None}),
+    "postgres": Comparison(plain_jobs, POSTGRES, 8_000, {"pgqueuer": 0.7, "dbos": None}),
+    "sqlite": Comparison(plain_jobs, StoreSetup("sqlite"), 8_000, {"dbos": None}),
+    "ten-steps": Comparison(workflows.ten_steps, POSTGRES, 64, {"dbos": 9}),
+    "signal-loop": Comparison(workflows.signal_loop, POSTGRES, 1_000, {"dbos": 1.2}),
+    "polling-loop": Comparison(workflows.polling_loop, POSTGRES, 1_000, {"dbos": 0.55}),
+    "slow-disk": Comparison(
+        partial(workflows.naps, kind="nap_steps", slots=2), SLOW_DISK, 8, {"absurd": None}
+    ),
 }
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(prog="peers", description=__doc__)
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help=f"of {', '.join(COMPARISONS)}; all when absent"
@@ -44,25 +50,37 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.names) - COMPARISONS.keys():
         parser.error(f"unknown name {min(unknown)!r}")
-    print(f"this machine: one asyncio task {task_us():.1f} us, one fdatasync {fsync_us():.0f} us")
-    for name in options.names or COMPARISONS:
-        workload, store, size, peers = COMPARISONS[name]
-        size = options.count or size
-        package = "" if workload is plain_jobs else "workflows."
-        variants = {"flowfabric": Variant(f"{package}flowfabric", size)}
-        if options.baseline:
-            variants["baseline"] = Variant(f"{package}flowfabric", size, options.baseline)
-        for peer in () if options.alone else peers:
-            is_slow = workload is plain_jobs and peer == "dbos"
-            variants[peer] = Variant(package + peer, size // 10 if is_slow else size)
+    names = options.names or COMPARISONS
+    return report((name, partial(measure, name, options, is_alone=options.alone)) for name in names)
 
-        medians = compare(name, workload, store, variants, rounds=options.rounds, seconds=options.seconds)
-        is_rate = next(iter(medians["flowfabric"])).endswith("/s")
-        speeds = {label: first(row) if is_rate else 1 / first(row) for label, row in medians.items()}
-        for ours in ("flowfabric", "baseline") if options.baseline else ("flowfabric",):
-            for other in [label for label in speeds if label not in ("flowfabric", ours)]:
-                print(f"{ours} is {speeds[ours] / speeds[other]:.2f} times as fast as {other}", flush=True)
+
+def measure(name: str, options: argparse.Namespace, *, is_alone: bool = False) -> list[Figure]:
+    """Run one comparison, print its table, and return FlowFabric's speed relative to each other side."""
+    workload, store, size, peers = COMPARISONS[name]
+    size = options.count or size
+    package = "" if workload is plain_jobs else "workflows."
+    variants = {"flowfabric": Variant(f"{package}flowfabric", size)}
+    if options.baseline:
+        variants["baseline"] = Variant(f"{package}flowfabric", size, options.baseline)
+    for peer in () if is_alone else peers:
+        is_slow = workload is plain_jobs and peer == "dbos"
+        variants[peer] = Variant(package + peer, size // 10 if is_slow else size)
+
+    medians = compare(name, workload, store, variants, rounds=options.rounds, seconds=options.seconds)
+    is_rate = next(iter(medians["flowfabric"])).endswith("/s")
+    speeds = {label: first(row) if is_rate else 1 / first(row) for label, row in medians.items()}
+    own = speeds.pop("flowfabric")
+    return [
+        Figure(
+            name=f"{name}, speed against {other}",
+            value=own / speed,
+            unit="x",
+            floor=peers.get(other),
+            note=f"baseline {speeds['baseline'] / speed:.2f}" if options.baseline and other in peers else "",
+        )
+        for other, speed in speeds.items()
+    ]
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

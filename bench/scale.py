@@ -174,16 +174,14 @@ def _sharing(kind: str, floors: Mapping[str, float]) -> Comparison:
 
 COMPARISONS = {
     "shared-nothing": _sharing("nap", {}),
-    "shared-budget": _sharing("nap_budget", {"valkey": 3, "postgres": 2.5}),
+    "shared-budget": _sharing("nap_budget", {"valkey": 3.5, "postgres": 2.5}),
     "shared-parent": _sharing("parent", {"valkey": 5}),
     "shared-quota": _sharing("nap_quota", {"valkey": 2.5}),
     "idle-workers": Comparison(
         idle_workers, "workers", 8, 1, ("postgres",), is_remote=True, ratio_ceiling=1.5
     ),
     "followers": Comparison(followers, "followers", 200, 0, ("postgres",), ratio_ceiling=2.5),
-    "open-transaction": Comparison(
-        open_transaction, "transactions", 1, 0, ("postgres",), ceilings={"slowest ms": 100}
-    ),
+    "open-transaction": Comparison(open_transaction, "transactions", 1, 0, ("postgres",)),
     "waiting-runs": Comparison(waiting_runs, "runs", 10_000, 1, ("valkey",), ceilings={"resident MB": 300}),
 }
 

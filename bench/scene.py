@@ -29,7 +29,11 @@ CONCURRENCY = 16
 
 
 class Figure(msgspec.Struct, frozen=True, kw_only=True):
-    """One measured number, with the floor or ceiling it is held against."""
+    """One measured number, with the floor or ceiling it is held against.
+
+    Times and rates depend on the machine. So only counts, ratios to a peer or between two sizes, and the two
+    waits in ``tokens`` and ``tenants`` have such a goal.
+    """
 
     name: str
     value: float

@@ -22,14 +22,14 @@ async def main():
 asyncio.run(main())
 """
 PROGRAMS = {
-    "import asyncio": (("-c", "import asyncio"), None),
-    "import flowfabric": (("-c", "import flowfabric"), 1.65),
-    "flowfabric --help": (("-m", "flowfabric", "--help"), 1.24),
-    "from flowfabric import FlowFabric": (("-c", "from flowfabric import FlowFabric"), None),
-    "a script that submits once": (("-c", SUBMIT), None),
-    "flowfabric submit": (("-m", "flowfabric", "submit", "echo"), None),
+    "import asyncio": ("-c", "import asyncio"),
+    "import flowfabric": ("-c", "import flowfabric"),
+    "flowfabric --help": ("-m", "flowfabric", "--help"),
+    "from flowfabric import FlowFabric": ("-c", "from flowfabric import FlowFabric"),
+    "a script that submits once": ("-c", SUBMIT),
+    "flowfabric submit": ("-m", "flowfabric", "submit", "echo"),
 }
-"""Python's arguments, and the ceiling of the ratio."""
+"""Python's arguments for each program."""
 
 
 async def measure(url: str) -> list[Figure]:
@@ -37,7 +37,7 @@ async def measure(url: str) -> list[Figure]:
     environment = {**os.environ, "FF_URL": url, "PYTHONDONTWRITEBYTECODE": ""}
     times: dict[str, list[float]] = {name: [] for name in PROGRAMS}
     for _ in range(RUNS):
-        for name, (arguments, _) in PROGRAMS.items():
+        for name, arguments in PROGRAMS.items():
             before = _children_ms()
             process = await asyncio.create_subprocess_exec(
                 sys.executable, *arguments, env=environment, stdout=asyncio.subprocess.DEVNULL
@@ -46,13 +46,7 @@ async def measure(url: str) -> list[Figure]:
             times[name].append(_children_ms() - before)
     best = {name: min(runs) for name, runs in times.items()}
     return [
-        Figure(
-            name=name,
-            value=ms / best["import asyncio"],
-            unit="x",
-            ceiling=PROGRAMS[name][1],
-            note=f"{ms:.0f} ms",
-        )
+        Figure(name=name, value=ms / best["import asyncio"], unit="x", note=f"{ms:.0f} ms")
         for name, ms in best.items()
     ]
 

@@ -14,4 +14,4 @@ async def measure(url: str, *, steps: int = STEPS) -> list[Figure]:
         await warm.result()
         run = await scene.app.submit("many_steps", steps)
         seconds = float(await run.result())
-    return [Figure(name="durable steps in a row", value=steps / seconds, unit="1/s", floor=1_500)]
+    return [Figure(name="durable steps in a row", value=steps / seconds, unit="1/s")]

@@ -21,7 +21,7 @@ async def measure(url: str, *, executions: int = EXECUTIONS) -> list[Figure]:
         await run_many(scene, executions // 10)
         rate, cpu_us = await run_many(scene, executions)
     return [
-        Figure(name="whole executions", value=rate, unit="1/s", floor=3_000, note=f"{CONCURRENCY} handlers"),
+        Figure(name="whole executions", value=rate, unit="1/s", note=f"{CONCURRENCY} handlers"),
         Figure(name="processor time of one", value=cpu_us, unit="us"),
     ]
 

@@ -1,6 +1,19 @@
 import pytest
 
-from bench import calls, core, flows, latency, locks, offload, page, server, steps, throughput
+from bench import (
+    calls,
+    core,
+    flows,
+    latency,
+    locks,
+    offload,
+    page,
+    records,
+    server,
+    steps,
+    throughput,
+    tokens,
+)
 
 
 @pytest.mark.slow
@@ -12,6 +25,8 @@ from bench import calls, core, flows, latency, locks, offload, page, server, ste
         (throughput, {"executions": 160}),
         (latency, {"rounds": 3}),
         (steps, {"steps": 3}),
+        (records, {}),
+        pytest.param(tokens, {"tokens": 3, "rounds": 1}, marks=pytest.mark.library),
         (flows, {"flows": 2, "parents": 3}),
         pytest.param(server, {"single": 32, "many": 2}, marks=pytest.mark.subprocess),
     ],

@@ -1,0 +1,44 @@
+"""One command runs every benchmark, whatever happens to the earlier ones."""
+
+import json
+
+import pytest
+
+from bench import __main__ as command
+from bench import peers, report, scale
+from bench.scene import Figure
+
+
+@pytest.fixture(autouse=True)
+def _no_calibration(monkeypatch):
+    monkeypatch.setattr(report, "task_us", float)
+    monkeypatch.setattr(report, "fsync_us", float)
+
+
+@pytest.mark.parametrize("problem", ["missed", "failed", None])
+def test_all_benchmarks_run_and_the_problems_come_last(problem, monkeypatch, capsys, tmp_path):
+    def measure(name, *_arguments, **_options):
+        if (name, problem) == ("valkey", "failed"):
+            raise RuntimeError
+        return [Figure(name=name, value=int((name, problem) == ("valkey", "missed")), unit="", ceiling=0)]
+
+    for module, name in ((peers, "measure"), (scale, "measure"), (command, "_measure_alone")):
+        monkeypatch.setattr(module, name, measure)
+    monkeypatch.setattr("sys.argv", ["bench", "--peers", "--json", str(tmp_path / "figures")])
+    assert command.main() == bool(problem)
+    assert capsys.readouterr().out.splitlines()[-1] == (f"{problem}: valkey" if problem else "")
+    names = {figure["name"] for figure in json.loads((tmp_path / "figures").read_text())}
+    assert names | {"valkey"} == {
+        *peers.COMPARISONS,
+        *scale.COMPARISONS,
+        *command.NAMES,
+        *command.VALKEY_NAMES,
+    }
+
+
+@pytest.mark.parametrize(("column", "status"), [("turn ms", 0), ("turns/s", 1)])
+def test_a_goal_against_a_peer_compares_speeds(column, status, monkeypatch):
+    medians = {"flowfabric": {column: 1}, "dbos": {column: 2}}
+    monkeypatch.setattr(peers, "compare", lambda *_arguments, **_options: medians)
+    monkeypatch.setattr("sys.argv", ["peers", "signal-loop"])
+    assert peers.main() == status
