@@ -83,6 +83,14 @@ REQUIREMENT_BYTES_MAX: Final = 1_024
 DIGEST_MARK: Final = ","
 """The prefix of a digest that replaces a capability list. Capabilities cannot contain a comma."""
 
+KEYED: Final = "\x1e"
+"""The suffix of a queue whose executions have quota keys. It sorts before every capability."""
+
+KEY_DIGITS: Final = 16
+"""The number of hexadecimal digits in the digest of a quota key."""
+KEY_GROUP_DIGITS: Final = (1, 2)
+"""The lengths of the digest prefixes by which ``eligible_by_key`` groups quota keys."""
+
 EVERYWHERE: Final = ""
 """The index scope that covers all namespaces. It is empty, so it cannot clash with a namespace's name."""
 
@@ -99,6 +107,8 @@ FOREVER: Final = 9_999_999_999_999
 
 CREATED: Final = "created"
 ELIGIBLE: Final = "eligible"
+ELIGIBLE_BY_KEY: Final = "eligible_by_key"
+"""The rows of each ``KEYED`` queue, by quota key and by groups of keys; see ``key_scope``."""
 DELAYED: Final = "delayed"
 BLOCKED: Final = "blocked"
 ACTIVE: Final = "active"
@@ -227,6 +237,7 @@ Each execution is in exactly one of them, except that an execution whose lease h
 
 NAMES: Final = PRIMARY | {
     CREATED,
+    ELIGIBLE_BY_KEY,
     WORKER_LEASES,
     LAPSED,
     WAITPOINTS,
@@ -347,12 +358,15 @@ def eligible_scope(execution: Execution) -> str:
     Each capability is followed by the separator, which sorts before every character allowed in a name. A
     lane's scopes therefore sort in the same order as their capability lists. The search for the scopes that a
     worker can serve relies on this order.
+
+    Executions with quota keys have a queue of their own, so that ``eligible_by_key`` lists all of its rows.
     """
     required = execution.required_capabilities
     # Keep the entry that names the required handler, and replace the capabilities with their digest.
     if execution.requirement:
         required = (*required[: len(required) - len(execution.capabilities)], execution.requirement)
-    return SEPARATOR.join((execution.namespace, execution.lane_id, *required, ""))
+    suffix = KEYED if execution.key_indexed else ""
+    return SEPARATOR.join((execution.namespace, execution.lane_id, *required, suffix))
 
 
 def requirement_of(capabilities: Sequence[str]) -> str:
@@ -378,6 +392,35 @@ def eligible_row(execution: Execution) -> IndexRow:
     return ELIGIBLE, eligible_scope(execution), order, execution.execution_id
 
 
+def key_scope(queue: str, digits: int, key_digest: str) -> str:
+    """Return the scope of ``eligible_by_key`` for a queue's keys that share a digest's first digits."""
+    return f"{_queue_digest(queue)}{digits}{SEPARATOR}{key_digest[:digits]}"
+
+
+@lru_cache(4_096)
+def _queue_digest(queue: str) -> str:
+    return digest(queue)[:16]
+
+
+def _keyed_rows(execution: Execution) -> set[IndexRow]:
+    """Return the ``eligible_by_key`` rows of an execution that is runnable or can be reclaimed.
+
+    The key's digest covers the limits that apply, because a key that refuses a new execution may still have
+    room for one that resumes or has kept its slot.
+    """
+    if not execution.key_indexed or (execution.blockers and execution.phase is LifecyclePhase.RUNNABLE):
+        return set()
+    _, queue, order, execution_id = eligible_row(execution)
+    policy_id = None if execution.policy is None else execution.policy.quota_policy_id
+    key = f"{policy_id} {execution.counts_in_window} {execution.admitted_round is None} {execution.quota_key}"
+    key_digest = hashlib.sha256(key.encode()).hexdigest()[:KEY_DIGITS]
+    member = f"{execution_id} {key_digest}"
+    return {
+        (ELIGIBLE_BY_KEY, key_scope(queue, digits, key_digest), order, member)
+        for digits in (*KEY_GROUP_DIGITS, KEY_DIGITS)
+    }
+
+
 def quota_queue_row(execution: Execution) -> IndexRow | None:
     """Return the execution's row in the queue of its quota key, or None if it does not belong there.
 
@@ -389,7 +432,8 @@ def quota_queue_row(execution: Execution) -> IndexRow | None:
         blocker.waits_for != execution.quota_id for blocker in execution.blockers
     ):
         return None
-    scope = hashlib.sha256((eligible_scope(execution) + execution.quota_key).encode()).hexdigest()[:32]
+    queue = eligible_scope(execution).removesuffix(KEYED)
+    scope = hashlib.sha256((queue + execution.quota_key).encode()).hexdigest()[:32]
     return QUOTA_QUEUE, scope, claim_order(execution.priority, execution.created_at), execution.execution_id
 
 
@@ -496,8 +540,8 @@ def _execution_rows(execution: Execution) -> set[IndexRow]:
         rows |= _active_rows(execution, lane)
     elif phase is LifecyclePhase.RUNNABLE:
         rows |= _blocked_rows(execution, lane) if execution.blockers else {eligible_row(execution)}
-        if execution.quota_key and (queued := quota_queue_row(execution)):
-            rows.add(queued)
+        if execution.quota_key:
+            rows.update(filter(None, [quota_queue_row(execution)]), _keyed_rows(execution))
         if execution.hold_back is not None:
             rows.add((HELD_BACK, lane, execution.created_at, member))
     if timers := timers_of(execution):
@@ -601,7 +645,7 @@ def _active_rows(execution: Execution, lane: str) -> set[IndexRow]:
         return {active, (WORKER_LEASES, worker, lease.expires_at, member)}
     rows = {active, (LAPSED, "", lease.expires_at, member)}
     if lease.reclaimable_at is None and execution.pause_reason is None:
-        rows.add(eligible_row(execution))
+        rows |= {eligible_row(execution), *_keyed_rows(execution)}
     return rows
 
 

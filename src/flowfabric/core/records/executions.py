@@ -486,6 +486,8 @@ class Execution(Record, rename=SHORT_NAMES):
     first_drift: tuple[str, int] | None = None
     """The full name and the ordinal of the first such call."""
     quota_key: str = ""
+    key_indexed: bool = False
+    """Whether the execution is queued by its quota key. False if an earlier release gave it the key."""
     compensations: int = 0
     """The number of compensations registered in the journal.
 

@@ -202,6 +202,7 @@ def apply_submission(
     set_input(work, execution, submission.input_payload, submission.payload_encoding, submission.input_name)
     execution.input_binding = submission.input_binding
     execution.quota_key, execution.owes_admission = submission.quota_key or "", False
+    execution.key_indexed = bool(execution.quota_key)
     execution.has_stale_quota_key = computes_quota_key and execution.quota_id is not None
     execution.has_computed_lock = submission.has_computed_lock
     use, name = execution.lock, submission.lock
@@ -262,6 +263,7 @@ def change_quota_key(work: Work, args: ChangeQuotaKeyArgs) -> QuotaKeyChanged:
     execution = work.edit(execution)
     yield_unstarted(work, execution, "quota_key")
     execution.quota_key = "" if execution.quota_id is None else args.quota_key
+    execution.key_indexed = bool(execution.quota_key)
     execution.has_stale_quota_key = False
     store_release_result(execution, lease, attempt, args, QuotaKeyChanged())
     return QuotaKeyChanged()

@@ -260,6 +260,7 @@ def new_execution(args: CreateExecutionArgs, policy: ExecutionPolicy | None, now
         submitted_deadline_ms=args.deadline_ms,
         keyed_until=_keyed_until(now, args),
         quota_key=args.quota_key or "",
+        key_indexed=bool(args.quota_key),
     )
 
 

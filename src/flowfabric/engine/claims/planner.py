@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.indexes import IndexRow
     from flowfabric.engine.cache import RecordCache
+    from flowfabric.engine.claims.key_search import KeySearch
     from flowfabric.engine.claims.process_limit import ProcessLimit
     from flowfabric.stores.base import Commit, Store
     from flowfabric.stores.notifications import Arrival
@@ -145,6 +146,8 @@ class Plan:
 
         The next claim continues after that row.
         """
+        self.searches_at_once = False
+        """Whether the previous claim found work behind full quota keys, so the next looks there sooner."""
         self.rotates = False
         """Whether the next claim picks the least recently served lane instead of the most urgent lane."""
 
@@ -230,12 +233,22 @@ class ClaimPlanner:
         finally:
             plan.wanted -= limit
 
-    async def look(self, plan: Plan, limit: int, after: Mapping[str, Row]) -> tuple[list[Candidate], bool]:
+    async def look(
+        self, plan: Plan, limit: int, after: Mapping[str, Row], search: KeySearch | None = None
+    ) -> tuple[list[Candidate], bool]:
         """Return the candidates that follow the rows in ``after``, and whether there may be more.
 
         The candidates' execution records are not loaded, because the caller may need only a few of them.
+        With ``search``, the executions of the quota keys that it skips are left out.
         """
-        return self._choose(plan, await self._read(plan, next(self._numbers), limit, limit, after), limit)
+        request_number = next(self._numbers)
+        if search is None:
+            return self._choose(plan, await self._read(plan, request_number, limit, limit, after), limit)
+        snapshot, rows = Snapshot(request_number), limit + len(self.in_flight)
+        snapshot.scopes = await self._scopes(plan, snapshot, request_number)
+        pages = await asyncio.gather(*(search.read(one, after.get(one), rows) for one in snapshot.scopes))
+        self._fill(snapshot, [Taken(page, [], contended=0) for page in pages], rows)
+        return self._choose(plan, snapshot, limit)
 
     async def back_off(self, losses: int) -> None:
         """Pause after losing claims to other processes, and start reserving queue rows.

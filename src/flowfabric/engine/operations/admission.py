@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.core.commands import ClaimCandidateArgs, ClaimCandidateResult
-    from flowfabric.core.records import Record
+    from flowfabric.core.records import Key, Record
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -96,8 +96,8 @@ async def _claim(
 
 async def block_for_headroom(
     engine: Context, commands: Sequence[BlockForHeadroomArgs], envelope: Envelope
-) -> set[str]:
-    """Block the executions whose budget or quota is exhausted, and return their ids."""
+) -> dict[str, Key]:
+    """Block the executions whose budget or quota is exhausted, and return its record key for each id."""
     results = await engine.execute_many(commands, namespace=envelope.namespace)
     subjects = {
         command.execution_id: result.subject
@@ -129,7 +129,7 @@ async def block_for_headroom(
             "could not check whether the budgets and quotas of blocked executions have capacity again",
             error,
         )
-    return set(subjects)
+    return subjects
 
 
 def _has_returned(record: Record | None) -> bool:

@@ -38,10 +38,11 @@ from flowfabric.core.commands import (
 from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.journal_formats import ALL_FORMATS, claimed_formats
 from flowfabric.core.payload_marks import ARGUMENTS
-from flowfabric.core.records import Execution, key_for
+from flowfabric.core.records import Execution, QuotaPolicy, key_for, kind_of
 from flowfabric.core.rules.leases.claim import HEAD_START_MS
 from flowfabric.core.rules.shared.fencing import is_leased
 from flowfabric.engine.claims.arrivals import Candidate
+from flowfabric.engine.claims.key_search import KeySearch
 from flowfabric.engine.claims.planner import Plan, Row
 from flowfabric.engine.claims.process_limit import ProcessLimit
 from flowfabric.engine.claims.queue_names import kind_in
@@ -59,6 +60,8 @@ from flowfabric.engine.outages import LOCKED_RETRY_S, is_locked
 from flowfabric.stores.base import ROWS_RESERVED_MS
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -74,6 +77,8 @@ PAGE_ROWS: Final = 64
 
 The first page holds only as many candidates as the worker requested.
 """
+PAGES_BEFORE_SEARCH: Final = 3
+"""The number of pages after which a claim that has met a full quota key skips the executions of such keys."""
 
 PASSED_OVER: Final = (
     errors.StateRefusal,
@@ -137,8 +142,10 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
     offered = gone = losses = 0
+    search_from = 1 if plan.searches_at_once else PAGES_BEFORE_SEARCH
+    has_met_full_key = plan.searches_at_once = False
     try:
-        for _ in range(PAGES_MAX):
+        for page_number in range(1, PAGES_MAX + 1):
             if after:
                 # If faster workers claimed the candidates, they will soon leave the queue, so a small page is
                 # enough. If the candidates were refused and stay queued, a larger page is needed to get past
@@ -150,7 +157,7 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
             else:
                 page, has_more = await _first_page(engine, plan, args, claims)
             offered += len(page)
-            refusals = await _claim_page(engine, page, args, envelope, claims)
+            refusals = (await _claim_page(engine, page, args, envelope, claims)).values()
             faults += [refusal for refusal in refusals if isinstance(refusal, errors.StoreCorrupt)]
             _wake_again(engine, page, refusals)
             gone += sum(isinstance(refusal, LEFT_THE_QUEUE) for refusal in refusals)
@@ -162,6 +169,12 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
                 break
             after = after | _positions(page) if has_more else {}
             has_skipped_head &= has_more
+            has_met_full_key |= any(map(_is_full_key, refusals))
+            if has_met_full_key and page and page_number >= search_from:
+                await _claim_behind_full_keys(engine, plan, args, envelope, claims, after=after)
+                # The next claims block the skipped executions, so that they show what they wait for.
+                engine.notifier.publish({REMOTE_WORKERS, *_topics_of(page)})
+                break
         else:
             plan.passed = after
             if any(isinstance(refusal, NO_HEADROOM) or _is_unreadable(refusal) for refusal in refusals):
@@ -171,15 +184,7 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
     except errors.FlowFabricError as error:
         faults.insert(0, error)
     finally:
-        if offered > len(claims):
-            # Discard the snapshot: the skipped candidates were removed from it, and it may be out of date in
-            # other ways too.
-            plan.snapshot = None
-        if offered > len(claims) + gone:
-            # Discard the backlog: a candidate that was removed from it may still be claimable.
-            plan.backlog.forget()
-        while plan.left_to_others:
-            engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), ROWS_RESERVED_MS)
+        _end_claim(engine, plan, unclaimed=offered - len(claims), gone=gone)
     if faults and not claims:
         raise faults[0]
     if faults:
@@ -189,6 +194,19 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
             faults[0],
         )
     return ClaimBatchResult(claims=tuple(claims))
+
+
+def _end_claim(engine: Context, plan: Plan, *, unclaimed: int, gone: int) -> None:
+    """Prepare a plan for the next claim. Of the ``unclaimed`` candidates, ``gone`` have left their queue."""
+    if unclaimed > 0:
+        # Discard the snapshot: the skipped candidates were removed from it, and it may be out of date in
+        # other ways too.
+        plan.snapshot = None
+    if unclaimed > gone:
+        # Discard the backlog: a candidate that was removed from it may still be claimable.
+        plan.backlog.forget()
+    while plan.left_to_others:
+        engine.notifier.publish_later(claimable_topic(*plan.left_to_others.pop()), ROWS_RESERVED_MS)
 
 
 async def _first_page(
@@ -204,7 +222,43 @@ async def _first_page(
     return page, has_more
 
 
-def _wake_again(engine: Context, page: list[Candidate], refusals: list[Exception]) -> None:
+async def _claim_behind_full_keys(
+    engine: Context,
+    plan: Plan,
+    args: ClaimBatchArgs,
+    envelope: Envelope,
+    claims: list[ClaimedWork],
+    *,
+    after: dict[str, Row],
+) -> None:
+    """Continue a claim after the given rows, and skip each quota key once it has refused an execution."""
+    # Neither list is complete any more, because the refused candidates were removed from them.
+    plan.snapshot = None
+    plan.backlog.forget()
+    search, claimed_before = KeySearch(engine.store), len(claims)
+    for _ in range(PAGES_MAX):
+        page, has_more = await engine.planner.look(plan, args.limit - len(claims), after, search)
+        refusals = await _claim_page(engine, page, args, envelope, claims)
+        plan.searches_at_once = len(claims) > claimed_before
+        if len(claims) == args.limit or not has_more:
+            return
+        if args.process_kinds and ProcessLimit(args, claims).is_reached:
+            return
+        after = after | _positions(page)
+        search.skip_keys_of(one for one, refusal in refusals.items() if _is_full_key(refusal))
+        # Test the other keys together, because a page for each full key would not get past many of them.
+        if heads := search.pop_heads():
+            commands = [BlockForHeadroomArgs(execution_id=head, policies=args.policies) for head in heads]
+            blocked = await block_for_headroom(engine, commands, envelope)
+            search.skip_keys_of(one for one, key in blocked.items() if kind_of(key) == QuotaPolicy.KIND)
+
+
+def _is_full_key(refusal: Exception) -> bool:
+    """Return whether a claim was refused because the execution's quota key had no room for it."""
+    return isinstance(refusal, (*NO_HEADROOM, errors.AdmissionMissing)) and "quota_key" in refusal.details
+
+
+def _wake_again(engine: Context, page: list[Candidate], refusals: Collection[Exception]) -> None:
     """Wake the workers again later if a candidate may become claimable without a commit.
 
     That happens when the head start of the worker that has it in memory ends, and when an application's
@@ -249,12 +303,12 @@ async def _claim_page(
     args: ClaimBatchArgs,
     envelope: Envelope,
     claims: list[ClaimedWork],
-) -> list[Exception]:
-    """Try to claim the candidates of a page, and return the errors of those that were refused.
+) -> dict[str, Exception]:
+    """Try to claim the candidates of a page, and return the errors of the refused ones by execution id.
 
     Successful claims are appended to ``claims``, until it reaches one of the request's limits.
     """
-    refusals: list[Exception] = []
+    refusals: dict[str, Exception] = {}
     in_flight, formats = engine.planner.in_flight, claimed_formats(args.journal_formats, args.encodings)
     while page and (wanted := args.limit - len(claims)):
         page = [candidate for candidate in page if candidate.execution_id not in in_flight]
@@ -274,14 +328,14 @@ async def _claim_page(
             for reading in journals.values():
                 reading.cancel()
         others = [result for result in results if not isinstance(result, CandidateClaimed)]
-        for result in others:
+        for command, result in zip(commands, results, strict=True) if others else ():
             if isinstance(result, CandidateEnded):
                 log.error(
                     "%s will not be run again, because its workers repeatedly stopped responding",
                     result.execution_id,
                 )
             elif isinstance(result, (*PASSED_OVER, errors.StoreCorrupt)):
-                refusals.append(result)
+                refusals[command.execution_id] = result
             elif isinstance(result, Exception):
                 raise result
         if others and any(map(_is_unreadable, others)):

@@ -29,6 +29,7 @@ from flowfabric.testing.conformance.model import ModelConformance  # noqa: E402
 from flowfabric.testing.conformance.outbox import FlowNewsConformance  # noqa: E402
 from flowfabric.testing.conformance.overrides import OverrideConformance  # noqa: E402
 from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa: E402
+from flowfabric.testing.conformance.quota_keys import QuotaKeyConformance  # noqa: E402
 from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
 from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
@@ -54,6 +55,7 @@ __all__ = [
     "ModelConformance",
     "OverrideConformance",
     "ProtocolConformance",
+    "QuotaKeyConformance",
     "RetentionConformance",
     "RouteBlockerConformance",
     "ScenarioConformance",
@@ -73,6 +75,7 @@ class StoreConformance(
     FlowConformance,
     BudgetConformance,
     AdmissionConformance,
+    QuotaKeyConformance,
     StoppingConformance,
     RetentionConformance,
     RouteBlockerConformance,
