@@ -65,7 +65,8 @@ POLL_S_MAX: Final = 0.5
 LATENESS_FACTOR: Final = 10
 """The factor by which an overloaded process slows down its polling for changes.
 
-If a process wakes up late from a sleep, its next pause between polls is about this many times the delay.
+If a process keeps waking up late, its pause between polls becomes about this many times the delay. A single
+stall, such as the start of a worker, does not count.
 Without this backoff, hundreds of processes that share a file would spend all their time polling.
 """
 
@@ -132,7 +133,7 @@ class SqliteStore(PackedLog):
         self._notices = Notices()
         self._last_seen = 0
         """The number of the commit up to which all notices have been read."""
-        self._changed_at = self._late_s = 0.0
+        self._changed_at = self._late_s = self._last_late_s = 0.0
 
     # Opening and closing
 
@@ -301,7 +302,9 @@ class SqliteStore(PackedLog):
             pause = POLL_S if began < self._changed_at + IDLE_AFTER_S else IDLE_POLL_S
             pause = min(max(pause, LATENESS_FACTOR * (self._late_s - POLL_S)), POLL_S_MAX, deadline - began)
             await asyncio.sleep(pause)
-            self._late_s += (min(time.monotonic() - began - pause, POLL_S_MAX) - self._late_s) / 4
+            late_s = time.monotonic() - began - pause
+            self._late_s += (min(late_s, self._last_late_s, POLL_S_MAX) - self._late_s) / 4
+            self._last_late_s = late_s
             if await self._changed_elsewhere():
                 self._changed_at = time.monotonic()
                 return True
