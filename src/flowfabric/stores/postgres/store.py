@@ -412,7 +412,7 @@ class PostgresStore(PackedLog):
         if notify is not None and not has_notified:
             changes.withdraw_notification()
         if conflicts == []:
-            self._era = version
+            self._era = version or self._era
             self.statistics.conflicts += 1
             raise Conflict(frozenset({ERA}))
         commit.reported_era = self._era or 0

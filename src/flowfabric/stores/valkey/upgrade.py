@@ -49,6 +49,8 @@ MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
 
 log = logging.getLogger("flowfabric.stores")
+FORMAT_4_LIBRARY: Final = Library(digest="2fd8e004ffd4", source="")
+"""The library of formats 3 and 4, whose reading functions equal the current ones."""
 
 
 async def move_state(client: Client, shard: Keys) -> None:
@@ -60,10 +62,6 @@ async def move_state(client: Client, shard: Keys) -> None:
         await client.invoke(shard.slot, "move_state", [format_3_state, shard.tag + name], [])
     for older, newer in pairwise(STATES):
         await client.invoke(shard.slot, "retire_state", [shard.tag + newer, shard.tag + older], [LAYOUT])
-
-
-FORMAT_4_LIBRARY: Final = Library(digest="2fd8e004ffd4", source="")
-"""The library of formats 3 and 4, whose reading functions equal the current ones."""
 
 
 async def use_format_4_library(client: Client) -> bool:
