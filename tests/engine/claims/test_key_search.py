@@ -89,11 +89,11 @@ async def test_executions_with_room_are_claimed_in_the_order_of_the_queue(bed, m
     assert claimed == list(firsts.values())
 
 
-async def test_blocking_a_burst_gives_way_to_the_work_behind_it(bed):
+async def test_claims_that_find_work_behind_a_burst_block_it_too_so_that_the_searches_end(bed):
     burst = await keyed(bed, "a" * BURST)
     others = await keyed(bed, map(str, range(19)))
     assert [one for _ in range(10) for one in await claim_some(bed, 2)] == [burst[0], *others]
-    assert await bed.state(burst[BURST // 2]) == "waiting"
+    assert await bed.state(burst[-1]) == "rate_limited"
 
 
 async def test_a_key_is_skipped_if_only_the_worker_knows_its_quota(bed):

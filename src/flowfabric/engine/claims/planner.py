@@ -146,8 +146,6 @@ class Plan:
 
         The next claim continues after that row.
         """
-        self.searches_at_once = False
-        """Whether the previous claim found work behind full quota keys, so the next looks there sooner."""
         self.rotates = False
         """Whether the next claim picks the least recently served lane instead of the most urgent lane."""
 

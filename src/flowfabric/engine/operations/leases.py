@@ -142,8 +142,7 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
     claims: list[ClaimedWork] = []
     faults: list[Exception] = []
     offered = gone = losses = 0
-    search_from = 1 if plan.searches_at_once else PAGES_BEFORE_SEARCH
-    has_met_full_key = plan.searches_at_once = False
+    has_met_full_key = False
     try:
         for page_number in range(1, PAGES_MAX + 1):
             if after:
@@ -170,7 +169,7 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
             after = after | _positions(page) if has_more else {}
             has_skipped_head &= has_more
             has_met_full_key |= any(map(_is_full_key, refusals))
-            if has_met_full_key and page and page_number >= search_from:
+            if has_met_full_key and page and page_number >= PAGES_BEFORE_SEARCH:
                 await _claim_behind_full_keys(engine, plan, args, envelope, claims, after=after)
                 # The next claims block the skipped executions, so that they show what they wait for.
                 engine.notifier.publish({REMOTE_WORKERS, *_topics_of(page)})
@@ -235,11 +234,10 @@ async def _claim_behind_full_keys(
     # Neither list is complete any more, because the refused candidates were removed from them.
     plan.snapshot = None
     plan.backlog.forget()
-    search, claimed_before = KeySearch(engine.store), len(claims)
+    search = KeySearch(engine.store)
     for _ in range(PAGES_MAX):
         page, has_more = await engine.planner.look(plan, args.limit - len(claims), after, search)
         refusals = await _claim_page(engine, page, args, envelope, claims)
-        plan.searches_at_once = len(claims) > claimed_before
         if len(claims) == args.limit or not has_more:
             return
         if args.process_kinds and ProcessLimit(args, claims).is_reached:
