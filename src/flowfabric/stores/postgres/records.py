@@ -143,9 +143,10 @@ class Statements:
             for number, table in enumerate(TABLES, 1)
         ]
         self.load: Final = " UNION ALL ".join([*parts, clock])
-        rows = f"{schema}.index_row WHERE name = $4 AND scope = $5"
-        member = f"(SELECT member FROM {rows} ORDER BY sort DESC LIMIT 1)"
-        latest = f"ARRAY(SELECT replace(form, '{ANY_MEMBER}', {member}) FROM unnest($6::text[]) AS form)"
+        latest = (
+            f"ARRAY(SELECT replace(form, $7, (SELECT member FROM {schema}.index_row "
+            "WHERE name = $4 AND scope = $5 ORDER BY sort DESC LIMIT 1)) FROM unnest($6::text[]) AS form)"
+        )
         self.load_with_latest: Final = self.load.replace("ANY($1)", f"ANY($1::text[] || {latest})")
         # The keys are the lines of one text, because the driver checks each element of an array in Python.
         where = "key = ANY(string_to_array($1, chr(10))) AND position($2 IN data) > 0"

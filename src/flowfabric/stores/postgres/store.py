@@ -223,7 +223,7 @@ class PostgresStore(PackedLog):
     async def load_with_latest(self, keys: Collection[Key], latest: Latest) -> Loaded:
         """Load records, together with those that the last row of an index names; see ``Store``."""
         forms = [stored_key(f"{kind}/{latest.scope}/{records.ANY_MEMBER}") for kind in latest.kinds]
-        values = [*by_table(keys), latest.index_name, latest.scope, forms]
+        values = [*by_table(keys), latest.index_name, latest.scope, forms, records.ANY_MEMBER]
         rows = await self._fetch_current(self._statements.load_with_latest, values)
         return self._loaded({*keys, *(restored_key(row[0]) for row in rows[:-1])}, rows)
 
