@@ -5,6 +5,7 @@ All run on SQLite, and the shop, whose code depends on the store, on the others 
 """
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -138,8 +139,10 @@ def test_the_chat_without_a_key_streams_a_turn_and_remembers_it(store, start):
     patient = httpx.HTTPTransport(retries=9)
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=patient, timeout=60) as browser:
         turn = browser.post("/chats/a", json={"text": "hello"}).json()
-        assert '"payload":"remember "' in browser.get(f"/turns/{turn}/events").text
-        assert browser.get("/chats/a").json()["lines"][0] == "hello"
+        tokens = re.findall(r'"payload":"([^"]+)"', browser.get(f"/turns/{turn}/events").text)
+        assert len(tokens) > 1
+        assert "remember " in "".join(tokens)
+        assert browser.get("/chats/a").json()["lines"] == ["hello", "".join(tokens)]
 
 
 def test_every_example_is_listed_and_run():
