@@ -111,6 +111,7 @@ USERS = {
     "engine/operations/children.py": "adds shares up",
     "engine/operations/costs.py": "adds shares up",
     "engine/operations/explain.py": "adds shares up",
+    "engine/operations/leases.py": "reads no counter",
     "engine/operations/locks.py": "reads no counter; an unnoticed end of a child only lengthens its search",
     "engine/operations/quotas.py": "reads counters only of quota keys, which are never split",
     "engine/operations/rounds.py": "reads no counter",
