@@ -12,7 +12,7 @@ from flowfabric.contracts.ids import AcknowledgedEntry, FenceWrites
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.testing.conformance.base import StoreSuite
 from flowfabric.testing.conformance.callers import FENCE_PARTS, HOLDER, build, command_types
-from flowfabric.testing.conformance.situations import bring, seed_key
+from flowfabric.testing.conformance.situations import Target, bring, seed_key
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -46,6 +46,19 @@ def with_wrong_part(bed: Bed, command: Command[Any], part: str) -> Command[Any]:
     if source is command:
         return msgspec.structs.replace(command, **wrong)
     return msgspec.structs.replace(command, fence=msgspec.structs.replace(source, **wrong))
+
+
+def _step(target: Target, writes: FenceWrites) -> RecordStepArgs:
+    """Build the lease holder's step whose ordinal is the number of its write."""
+    assert target.held is not None
+    return RecordStepArgs(
+        execution_id=target.execution_id,
+        fence=msgspec.structs.replace(target.held.fence, writes=writes),
+        attempt_index=target.held.attempt_index,
+        name="step",
+        ordinal=writes.number,
+        value=b"",
+    )
 
 
 class FenceConformance(StoreSuite):
@@ -82,19 +95,10 @@ class FenceConformance(StoreSuite):
 
     async def test_a_fence_that_lists_a_write_which_the_store_lacks_is_refused(self, bed: Bed) -> None:
         [target] = await bring(bed, "running", 1)
-        assert target.held is not None
-        fence, attempt_index = target.held.fence, target.held.attempt_index
 
         def step(number: int, oldest_open: int, *acknowledged: tuple[int, int]) -> RecordStepArgs:
             writes = FenceWrites(acknowledged=acknowledged, number=number, oldest_open=oldest_open)
-            return RecordStepArgs(
-                execution_id=target.execution_id,
-                fence=msgspec.structs.replace(fence, writes=writes),
-                attempt_index=attempt_index,
-                name="step",
-                ordinal=number,
-                value=b"",
-            )
+            return _step(target, writes)
 
         await bed.execute(step(1, 1))
         # The second write is lost, and the third, which was sent before its answer, arrives twice.
@@ -107,19 +111,10 @@ class FenceConformance(StoreSuite):
 
     async def test_a_fence_that_names_an_entry_of_another_era_needs_that_entry(self, bed: Bed) -> None:
         [target] = await bring(bed, "running", 1)
-        assert target.held is not None
-        fence, attempt_index = target.held.fence, target.held.attempt_index
 
         def step(number: int, entry: AcknowledgedEntry | None = None) -> RecordStepArgs:
             writes = FenceWrites(number=number, oldest_open=number, entry=entry, accepts_era=True)
-            return RecordStepArgs(
-                execution_id=target.execution_id,
-                fence=msgspec.structs.replace(fence, writes=writes),
-                attempt_index=attempt_index,
-                name="step",
-                ordinal=number,
-                value=b"",
-            )
+            return _step(target, writes)
 
         first = await bed.execute(step(1))
         # An entry that exists already proves no earlier write, so it is acknowledged by its number.
