@@ -213,9 +213,9 @@ class BudgetLedger(Record):
     def reserved(self) -> dict[str, int]:
         """The sum of the open reservations."""
         total: dict[str, int] = {}
-        for held in self.reservations:
+        for held in self.open_reservations:
             for name, amount in held.amounts.items():
-                if amount and not held.has_lapsed:
+                if amount:
                     total[name] = total.get(name, 0) + amount
         return total
 
