@@ -11,6 +11,7 @@ from bench import (
     records,
     server,
     steps,
+    tenants,
     throughput,
     tokens,
 )
@@ -26,6 +27,7 @@ from bench import (
         (latency, {"rounds": 3}),
         (steps, {"steps": 3}),
         (records, {}),
+        (tenants, {"bursts": (10,)}),
         pytest.param(tokens, {"tokens": 3, "rounds": 1}, marks=pytest.mark.library),
         (flows, {"flows": 2, "parents": 3}),
         pytest.param(server, {"single": 32, "many": 2}, marks=pytest.mark.subprocess),
