@@ -61,7 +61,9 @@ async def test_a_chat_streams_keeps_a_long_history_and_waits_for_an_approval_acr
             await page.evaluate(RECORD_ANSWERS)
             await say(page, "<b>hello</b>")
             await expect(status).to_contain_text(re.compile(r"history, [1-9]\d* tokens today"))
-            assert "remember " in await page.evaluate("[...answers]")
+            first, *later = await page.evaluate("[...answers]")
+            assert first == "I "
+            assert "".join(later) == "remember 0 messages. Ask for a refund, or for the manual. "
             await say(page, "the manual, please")
             await expect(status).to_contain_text(re.compile(r"^1[1-9]\d{5} bytes of history"))
             await say(page, "a refund, please")
