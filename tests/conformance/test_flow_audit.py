@@ -141,7 +141,7 @@ async def test_a_count_or_blocker_that_is_wrong_is_found(bed, damages):
 
 
 def test_every_invariant_is_explained():
-    page = (ROOT / "docs" / "reference" / "invariants.md").read_text("utf-8")
+    page = (ROOT / "docs" / "contributing" / "invariants.md").read_text("utf-8")
     assert [name for name in (*INVARIANTS, *FLOW_INVARIANTS) if f"`{name}`" not in page] == []
 
 
