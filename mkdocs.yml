@@ -150,7 +150,6 @@ nav:
       - reference/operations.md
       - reference/contract-types.md
       - reference/contracts.md
-      - reference/invariants.md
       - reference/benchmarks.md
       - repository/CHANGELOG.md
   - Contributing:
@@ -159,4 +158,5 @@ nav:
       - contributing/design.md
       - contributing/combinations.md
       - contributing/store-design.md
+      - contributing/invariants.md
       - repository/RELEASING.md
