@@ -177,6 +177,7 @@ def test_commands_without_an_engine_leave_an_older_store_unchanged(kind, store_f
         assert (run(shell, command, arguments, ids) != 0) == is_unavailable, (command, shell.err)
     code, printed = shell.run("migrate", "--check")
     assert (code, "format 5" in printed) == (1, True)
+    assert [number for number in (3, 4) if f"format {number}" in printed] == [*range(store_format + 1, 5)]
     assert asyncio.run(format_marks(shell.url)) == before
 
 

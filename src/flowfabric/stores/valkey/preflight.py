@@ -10,7 +10,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
-from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
+from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import NOT_ALLOWED
 from flowfabric.stores.valkey.identity import info_fields, require_kind
@@ -25,6 +25,7 @@ from flowfabric.stores.valkey.upgrade import (
     LAYOUT,
     READABLE_LAYOUTS,
     STATES,
+    later_formats,
     mark_shards,
     move_state,
     upgrade,
@@ -354,4 +355,4 @@ async def _migrations(settings: Settings, *, apply: bool) -> tuple[str, ...]:
             return steps
         if apply:
             await upgrade(client, Shards(settings.prefix, stored.shards), stored.layout)
-        return *steps, f"store format {STORE_FORMAT}"
+        return *steps, *(f"store format {number}" for number in later_formats(stored.layout))

@@ -53,6 +53,16 @@ FORMAT_4_LIBRARY: Final = Library(digest="2fd8e004ffd4", source="")
 """The library of formats 3 and 4, whose reading functions equal the current ones."""
 
 
+def later_formats(layout: int) -> list[int]:
+    """Return the store formats that a store with this layout has yet to reach.
+
+    >>> later_formats(FORMAT_1_LAYOUT), later_formats(FORMAT_4_LAYOUT)
+    ([2, 3, 4, 5], [5])
+    """
+    layouts = {2: FORMAT_2_LAYOUT, 3: FORMAT_3_LAYOUT, 4: FORMAT_4_LAYOUT, 5: LAYOUT}
+    return [number for number, later in layouts.items() if later > layout]
+
+
 async def move_state(client: Client, shard: Keys) -> None:
     """Move a shard's counters from any older state key to the current key, locking out older versions."""
     # The counters pass through the keys of formats 3 and 4. A process of those formats that starts meanwhile
