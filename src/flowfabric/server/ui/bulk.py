@@ -16,12 +16,14 @@ from flowfabric.contracts.bulk import (
     StopBulkArgs,
 )
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
+from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.server.problems import refused
 from flowfabric.server.request import parse_unsigned
 from flowfabric.server.ui.alternatives import with_alternatives
 from flowfabric.server.ui.executions import FILTERS, filter_of, filter_query
 from flowfabric.server.ui.formats import number
+from flowfabric.server.ui.replay_choices import CHECKED_MAX, with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
@@ -110,7 +112,17 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             "target": request.here(as_of=as_of),
         },
     )
-    return await with_alternatives(request, dialog, bulk_act, conditions, preview)
+    dialog = await with_alternatives(request, dialog, bulk_act, conditions, preview)
+    if bulk_act is not BulkAct.REPLAY or not dialog.button:
+        return dialog
+    listed = await request.read(ListExecutionSummariesArgs(filter=conditions, limit=CHECKED_MAX))
+    ids = [
+        row.execution_id
+        for row in listed.executions
+        if row.ended_at is not None and not (row.parent_id and preview.children_left_out)
+    ]
+    is_complete = preview.exact and len(ids) == preview.count
+    return await with_replay_choices(request, dialog, ids, is_complete=is_complete)
 
 
 async def _progress(request: PageRequest) -> BulkView:

@@ -18,6 +18,7 @@ from flowfabric.contracts.flows import (
     ReplayFlowArgs,
 )
 from flowfabric.server.ui.formats import STATES, look, number
+from flowfabric.server.ui.replay_choices import with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
@@ -125,13 +126,16 @@ async def replay(request: PageRequest) -> Dialog:
     if not failed:
         text = "No member has failed, or the failed ones were replayed already. Go back to see the flow."
         return Dialog(title="Nothing to replay", text=text, button="", act=act)
-    return Dialog(
+    dialog = Dialog(
         title=f"Replay {number(failed, 'failed member')} of {snapshot.flow_kind}?",
         text="Members that were skipped because of these failures run too.",
         button="Replay",
         act=act,
         template="replay_dialog",
     )
+    graph = await request.read(ReadFlowGraphArgs(flow_id=snapshot.flow_id))
+    ids = [member.execution_id for member in graph.members if member.public_state in ("failed", "expired")]
+    return await with_replay_choices(request, dialog, ids)
 
 
 @action("flows/{flow_id}/cancel", "cancel_flow")

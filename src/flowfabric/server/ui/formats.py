@@ -143,6 +143,11 @@ def wall_time(at: int, zone: str) -> str:
     return moment.strftime("%a %d %b %Y, %H:%M:%S %Z")
 
 
+def day(at: int) -> str:
+    """Format the date in UTC."""
+    return f"{datetime.fromtimestamp(at // 1_000, UTC):%Y-%m-%d}"
+
+
 def clock(at: int) -> str:
     """Format the time of day in UTC, with milliseconds."""
     return f"{datetime.fromtimestamp(at // 1_000, UTC):%H:%M:%S}.{at % 1_000:03}"

@@ -6,12 +6,13 @@ import asyncio
 from typing import Final
 
 from flowfabric.contracts.bulk import BulkState, ListBulksArgs
-from flowfabric.contracts.counts import CountStatesArgs, ListFailureReasonsArgs
+from flowfabric.contracts.counts import CappedCount, CountStatesArgs, ListFailureReasonsArgs
 from flowfabric.contracts.filters import ExecutionFilter, parse_since
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.server.ui.charts import MINUTE_MS, Chart, bars_of, outcome_panels
+from flowfabric.server.ui.formats import total
 from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, live_workers, stalled_queues
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import RECENT, Context, page
@@ -28,12 +29,15 @@ async def overview(request: PageRequest) -> Context:
     charted_ms = min(max(0, request.now - since_ms), BARS_MAX * BAR_MINUTES[-1] * MINUTE_MS)
     minutes = next(minutes for minutes in BAR_MINUTES if charted_ms <= BARS_MAX * minutes * MINUTE_MS)
     completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
-    series, reasons, counted, stalled = await asyncio.gather(
+    series, reasons, counted, stalled, failures = await asyncio.gather(
         request.read(ReadTalliesArgs(since=request.now - charted_ms, minutes=minutes)),
         request.read(ListFailureReasonsArgs(since=since)),
         request.read(CountStatesArgs(filter=completions, by_lane=False)),
         stalled_queues(request),
+        _count_failures(request),
     )
+    in_all = total(failures.values())
+    has_older_failures = not in_all.exact or in_all.count > total(reasons).count
     bulks = (await request.read(ListBulksArgs(limit=5))).bulks
     bars, interval_ms = bars_of(series, minutes, series.points), minutes * MINUTE_MS
     # The chart also has failures that were replayed since, so its total would contradict the heading.
@@ -49,7 +53,7 @@ async def overview(request: PageRequest) -> Context:
         "has_more_reasons": len(reasons) == ListFailureReasonsArgs().limit,
         "since": since,
         "reasons": reasons,
-        "earlier": () if reasons else await request.read(ListFailureReasonsArgs()),
+        "all_failures": failures if has_older_failures else {},
         "chart": chart if any(bars.ended) else None,
         "counts": await request.read(OPEN_WORK),
         "workers": sum(worker.alive for worker in (await request.read(WORKERS)).workers),
@@ -58,3 +62,13 @@ async def overview(request: PageRequest) -> Context:
         "bulks": [bulk for bulk in bulks if bulk.state is BulkState.RUNNING or bulk.started_at >= since_ms],
         "live": {"tallies": 1},
     }
+
+
+async def _count_failures(request: PageRequest) -> dict[str, CappedCount]:
+    """Count the failed and the expired runs of any age. The counts come from indexes, and are capped."""
+    counts = {}
+    for state in (PublicState.FAILED, PublicState.EXPIRED):
+        counted = await request.read(CountStatesArgs(filter=ExecutionFilter(state=state), by_lane=False))
+        if counted.states[state].count:
+            counts[str(state)] = counted.states[state]
+    return counts

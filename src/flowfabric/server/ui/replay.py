@@ -15,6 +15,7 @@ from flowfabric.core.payload_marks import ARGUMENTS
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.input_forms import ArgumentsForm
+from flowfabric.server.ui.replay_choices import with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Dialog, action
 
@@ -69,7 +70,7 @@ async def replay(request: PageRequest) -> Dialog:
         changed = "" if payload is None else " with the new input"
         return FlashMessage(f"{kind} will {'continue' if is_held else 'run again'}{changed}.")
 
-    return Dialog(
+    dialog = Dialog(
         title=f"Correct the input of {kind}" if is_held else f"Replay {kind}?",
         text=explanation.sentence if is_held else "",
         button="Continue with this input" if is_held else "Replay",
@@ -78,10 +79,12 @@ async def replay(request: PageRequest) -> Dialog:
         template="replay_execution",
         context={
             "is_held": is_held,
+            "has_completed": run.public_state == "completed",
             "misfits_journal": JOURNAL_MISFIT in explanation.sentence,
             "seen": seen or current,
         },
     )
+    return await with_replay_choices(request, dialog, [run.execution_id], is_held=is_held)
 
 
 async def _input_form(request: PageRequest, run: RunView) -> PayloadForm | None:
