@@ -131,7 +131,7 @@ async def test_the_navigation_has_room_for_one_more_entry(open_page, width):
     page = await open_page("/ui/schedules", viewport={**PHONE, "width": width})
     overflow = await page.locator("#nav").evaluate(
         """nav => {
-          const kinds = Object.assign(document.createElement("a"), {text: "Kinds"});
+          const kinds = Object.assign(document.createElement("a"), {text: "Handlers"});
           if (nav.children.length < 8) nav.append(kinds);
           return nav.scrollWidth - nav.clientWidth;
         }"""

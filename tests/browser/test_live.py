@@ -53,7 +53,7 @@ async def test_a_refresh_does_not_overtake_the_readers_navigation(open_page, sho
     await shop.question()
     refresh = await held.get()
     async with page.expect_event("requestfailed", lambda request: request == refresh.request):
-        await page.get_by_label("Kind").select_option("publish")
+        await page.get_by_label("Handler").select_option("publish")
     await refresh.continue_()
     await expect(page).to_have_url("/ui/executions?kind=publish")
     await expect(page.locator(".row")).to_have_text(["publish"])

@@ -290,7 +290,7 @@ async def test_a_dialog_that_would_change_nothing_says_why_and_has_no_button(cli
         "cancel?state=waiting": "have ended",
         "delete?kind=absent": "No run matches",
         "delete?kind=send": "Delete a child's parent",
-        "delete?kind=hold": "a member's flow instead, and cancel an open run first",
+        "delete?kind=hold": "a member's flow instead, and cancel an unfinished run first",
         f"flows/{flow_run.flow_id}/replay": "No member has failed",
         f"flows/{flow_run.flow_id}/cancel": "cancelled already",
         f"bulk/{bulk_id}/stop": "already ended",
@@ -391,7 +391,7 @@ async def test_each_panel_of_a_chart_has_a_labelled_scale(client, ff, sim):
     }.items():
         page = await read(client, f"/ui/{path}")
         assert re.findall(r'class="scale"[^>]*><span>(.*?)</span><span>0<', page) == scales, path
-    assert "No run of this kind" in await read(client, "/ui/kinds?kind=hold")
+    assert "No run of this handler" in await read(client, "/ui/kinds?kind=hold")
 
 
 async def test_the_kinds_page_shows_a_hook_that_reports_a_first_failure():

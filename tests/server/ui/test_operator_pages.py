@@ -373,6 +373,9 @@ async def test_a_correction_is_told_to_name_its_lock_and_may_trust_the_journal(c
     assert (await form.send(client, changes | {"lock": "b"})).status_code == 303
     await sim.settle()
     form = await open_form(client, link(await read(client, address_of(run)), "Correct the input…"))
+    dialog = text(await read(client, f"{address_of(run)}/replay"))
+    assert "The remaining steps run with this input. Completed steps keep their results" in dialog
+    assert "Trust the journal The same work runs" in dialog
     assert (await form.send(client, REASON | {"journal": "trust"})).status_code == 303
     await run.result()
     assert calls == [("b", 2)]

@@ -32,8 +32,12 @@ TOKENS = (
     entry_for("stranger", "sam", [Role.OPERATOR], "elsewhere"),
 )
 LABELS = ("alt", "aria-label", "data-label", "placeholder", "title")
-OLD_WORD = re.compile(r"(?<!--)(?<!durable )\bexecutions?\b", re.IGNORECASE)
-"""The word by itself: not in a flag, in a name such as ``execution_id``, or in "durable execution"."""
+OLD_WORD = re.compile(
+    r"(?<!--)(?<!durable )"
+    r"\b(executions?|(?<![.(])kinds?|active|succeeded|eligible|runnable|terminal|queued)\b",
+    re.IGNORECASE,
+)
+"""A word by itself: not in a flag, in code such as ``execution_id``, or in "durable execution"."""
 
 
 @pytest.fixture
@@ -299,7 +303,7 @@ class VisibleText(HTMLParser):
             self.texts.append(data.strip())
 
 
-async def test_no_page_or_dialog_says_execution(client, shop):
+async def test_no_page_or_dialog_uses_a_name_from_the_code(client, shop):
     found, seen = set(), set()
 
     async def visit(address):

@@ -221,7 +221,7 @@ async def test_the_tries_of_a_step_share_a_row_across_attempts(start, visit, sim
     assert (await visit(run)).rows[0].startswith("charge try 2 starts in")
     await sim.advance(3_600)
     page = await visit(run)
-    assert page.rows == ["charge succeeded on try 5"]
+    assert page.rows == ["charge completed on try 5"]
     selection = (await visit(page["charge"].select)).selection
     assert re.findall(r"Try (\d)", selection) == list("12345")
     assert re.findall(r"refusal (\d)", selection) == list("1234")
@@ -316,7 +316,7 @@ async def test_a_name_that_looks_like_one_of_the_engine_is_an_ordinary_step(star
 
     run = await start(odd)
     await sim.advance(5)
-    assert (await visit(run)).rows == [name, f"  {name} succeeded on try 2"]
+    assert (await visit(run)).rows == [name, f"  {name} completed on try 2"]
 
 
 async def test_a_fork_shows_the_steps_that_it_has_copied(start, visit, sim, tick):

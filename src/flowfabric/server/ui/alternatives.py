@@ -59,7 +59,7 @@ async def with_alternatives(
         subject = "The matching runs" if found.exact else f"The latest {found.examined} matches"
         text = (
             f"{subject} cannot be deleted on their own. "
-            "Delete a child's parent or a member's flow instead, and cancel an open run first."
+            "Delete a child's parent or a member's flow instead, and cancel an unfinished run first."
         )
         if found.exact:
             return replace(dialog, title="Nothing to delete", text=text, button="")

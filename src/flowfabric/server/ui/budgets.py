@@ -58,7 +58,7 @@ async def change_limits(request: PageRequest) -> Dialog:
 
     return Dialog(
         title=f"Change the limits of {name}",
-        text="Runs blocked by this budget resume once the limits allow. 0 means no limit.",
+        text="Runs that wait for this budget continue once the limits allow. 0 means no limit.",
         button="Change the limits",
         act=act,
         template="limits_dialog",

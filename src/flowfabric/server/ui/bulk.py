@@ -59,7 +59,7 @@ async def waive_all(request: PageRequest) -> Dialog:
 @action("delete", "delete_execution", query=(*FILTERS, "as_of"))
 async def delete_all(request: PageRequest) -> Dialog:
     """Delete all executions that match the filter in the query string. The engine refuses an empty filter."""
-    text = "Descendants are deleted too. Open runs, flow members and the children of other runs"
+    text = "Descendants are deleted too. Unfinished runs, flow members and the children of other runs"
     return await _bulk_dialog(request, BulkAct.DELETE, f"{text} are kept, and listed afterwards.")
 
 

@@ -24,6 +24,7 @@ SPANS: Final = {
     "7d": "7 days",
     "30d": "30 days",
 }
+_FIELD_WORDS: Final = {"kind": "handler", "executions": "runs", "open": "unfinished"}
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"))
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|([:,])\s*|(\[\]|\{\})|[{}\[\]"]')
 _JSON_START: Final = re.compile(r'\s*(?:["{\[]|null\Z)')
@@ -69,9 +70,14 @@ class Counted(Protocol):
 
 
 def look(state: str) -> Look:
-    """Return the display style for the state of an execution, a flow or a bulk action."""
-    like = {"running": "active", "open": "active", "done": "completed"}.get(state, state)
-    return STATES.get(like) or Look(state.replace("_", " "), "dash")
+    """Return the display style for the state or outcome of a run, a flow or a bulk action."""
+    like = {"running": "active", "open": "active", "done": "completed", "success": "completed"}
+    return STATES.get(like.get(state, state)) or Look(state.replace("_", " "), "dash")
+
+
+def field_word(name: str) -> str:
+    """Return the words that people read for a field of a filter or of the operator log."""
+    return _FIELD_WORDS.get(name, name.replace("_", " "))
 
 
 def total(counts: Iterable[Counted]) -> CappedCount:

@@ -35,7 +35,7 @@ async def alert(failure: Failure) -> None:
 @ff.handler(on_failure=alert)
 async def send_report(day: str) -> None: ..."""
 RULE_EXAMPLE: Final = """\
-- alert: KindFailed
+- alert: HandlerFailed
   expr: sum by (kind) (increase(ff_execution_ended_total{outcome=~"failed|expired"}[15m])) > 0"""
 
 

@@ -11,6 +11,7 @@ from flowfabric.contracts.events import HistoryEvent, OperatorLogPage, ReadOpera
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.core.instants import shown_time
 from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.formats import field_word, look
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import Context, page
 
@@ -21,6 +22,16 @@ _NOT_DETAILS: Final = frozenset({
     "source_identity", "verdict", "waitpoint_id",
 })  # fmt: skip
 """The fields of an entry that have their own place in its row, or that only programs need."""
+_STATE_CHANGES: Final = (
+    "blocked",
+    "flow_cancelled",
+    "paused",
+    "replayed",
+    "resumed",
+    "unblocked",
+    "unpaused",
+)
+"""The entries whose old and new values are the stored names of states."""
 _FLAGS: Final[dict[tuple[str, object], str]] = {
     ("keeps_journal", 0): "from the first step",
     ("keeps_journal", 1): "from where it stopped",
@@ -48,7 +59,9 @@ async def operator_log(request: PageRequest) -> Context:
 
 def _details(event: HistoryEvent) -> list[str]:
     """Return an action's filter, its old and new value, and its remaining fields, each as a few words."""
-    data, details = event.data, []
+    data, details = dict(event.data), []
+    if event.name in _STATE_CHANGES:
+        data |= {name: look(str(data[name])).word for name in ("old", "new") if name in data}
     if "filter" in data:
         details += _conditions(str(data["filter"]))
     for label, old, new in (
@@ -65,7 +78,7 @@ def _details(event: HistoryEvent) -> list[str]:
     if "source_identity" in data:
         details.append(f"in the name of {data['source_identity']}")
     return details + [
-        _FLAGS.get((name, value), f"{name.replace('_', ' ')}: {value}")
+        _FLAGS.get((name, value), f"{field_word(name)}: {value}")
         for name, value in data.items()
         if name not in _NOT_DETAILS
     ]
@@ -77,7 +90,7 @@ def _conditions(stored: str) -> list[str]:
         fields = msgspec.json.decode(stored, type=dict[str, Any])
         tags = [f"tag: {key}={value}" for key, value in fields.pop("tags", {}).items()]
         fields |= {name: shown_time(fields[name]) for name in ("since", "changed_after") if name in fields}
-        return [*(f"{name.replace('_', ' ')}: {value}" for name, value in fields.items()), *tags] or [
-            "no filter"
-        ]
+        if "state" in fields:
+            fields["state"] = look(fields["state"]).word
+        return [*(f"{field_word(name)}: {value}" for name, value in fields.items()), *tags] or ["no filter"]
     return [stored]

@@ -73,4 +73,6 @@ def _describe(event: AnyEvent) -> tuple[str, str]:
 
 def _in_words(code: str) -> str:
     """Turn one of the engine's reason codes into the page's words."""
-    return code.replace("execution_deadline", "deadline").replace("_", " ")
+    return (
+        code.replace("execution_deadline", "deadline").replace("failed_terminal", "failed").replace("_", " ")
+    )

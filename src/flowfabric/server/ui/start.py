@@ -54,7 +54,7 @@ async def start(request: PageRequest) -> Dialog:
         return _start_dialog(request, next(iter(namespaces), request.own_namespace), kind, declaration)
 
     async def act(_: str) -> FlashMessage:
-        raise refused(400, "Choose a kind and a namespace first.")
+        raise refused(400, "Choose a handler and a namespace first.")
 
     context = {"kind": kind, "declarations": declarations, "cursors": cursors, "namespaces": namespaces}
     return Dialog(title="Start a run", button="", act=act, template="start_kinds", context=context)

@@ -134,7 +134,7 @@ def _step(story: Story, node: Node, name: str) -> Caption:
     if any(isinstance(item.source, RunningStep) for item in own):
         caption.detail, caption.tone = f"running, try {tries + 1}" if tries else "running", "run"
     elif any(item.attachment is None and isinstance(item.source, JournalRecord) for item in own):
-        caption.detail = f"succeeded on try {tries + 1}" if tries else ""
+        caption.detail = f"completed on try {tries + 1}" if tries else ""
     elif any(span.activity is Activity.AWAITED for span in spans):
         caption.until = max(getattr(item.source, "wake_at", None) or 0 for item in own)
         caption.detail, caption.tone = (
@@ -212,7 +212,7 @@ def _children(story: Story, group: ChildGroup, name: str) -> Caption:
         caption = Caption(prefix="Children", step=kind, count=group.size, detail=_joined(*states))
         if group.has_failures:
             count = sum(0 <= child_number(one) - group.first < group.size for one in story.failed_children)
-            failed = f"{count} failed" if count else "not all succeeded"
+            failed = f"{count} failed" if count else "not all completed"
             caption.detail, caption.tone = _joined(caption.detail, failed), "bad"
     elif (child := story.children.get(group.child_id(0))) is not None:
         caption = child_caption(story, child)
