@@ -23,6 +23,7 @@ from flowfabric.testing import simulate
 from flowfabric.testing.conformance.lanes import OpenStore
 from tests.project.tree import ROOT
 from tests.server.shop import address_of
+from tests.server.ui.reading import link, read, text
 
 pytestmark = pytest.mark.slow
 
@@ -88,21 +89,6 @@ def ran(ff, sim):
         return run
 
     return ran
-
-
-async def read(client, address):
-    response = await client.get(address, follow_redirects=True)
-    assert response.status_code == 200, response.text
-    return response.text
-
-
-def text(page):
-    main = page.partition("<main")[2].partition(">")[2].partition("</main")[0]
-    return " ".join(html.unescape(re.sub("<[^>]*>", " ", main)).split())
-
-
-def link(page, label):
-    return html.unescape(re.search(rf'href="([^"]*)"[^>]*>{re.escape(label)}', page)[1])
 
 
 async def confirm(client, address, times=1):

@@ -9,7 +9,7 @@ from flowfabric import Flow, FlowFabric, Task
 from flowfabric.contracts.events import ReadOperatorLogArgs
 from flowfabric.server import ServerOptions
 from tests.server.shop import address_of
-from tests.server.ui.test_finding import link, read, text
+from tests.server.ui.reading import link, read, text
 
 pytestmark = pytest.mark.slow
 
