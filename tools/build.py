@@ -168,7 +168,7 @@ def render_states() -> str:
     lines = [
         "# States",
         "",
-        "An execution is always in exactly one *situation*: a legal combination of its state fields.",
+        "A run is always in exactly one *situation*: a legal combination of its state fields.",
         "",
         "| situation | phase | ownership | eligibility | attempt | outcome |",
         "| --- | --- | --- | --- | --- | --- |",
@@ -348,7 +348,7 @@ def render_metrics() -> str:
         "Lanes and dimensions beyond the first hundred are counted under the label value `OTHER`.",
         "The label `path` is the template of the route, or `unknown`.",
         "",
-        "| metric | kind | labels | meaning |",
+        "| metric | type | labels | meaning |",
         "| --- | --- | --- | --- |",
     ]
     for name, kind, labels, meaning in sorted(definitions):

@@ -38,25 +38,25 @@ def _greatest(metric: str, *by: str) -> str:
 PANELS = (
     Panel("Queue depth by lane", "short", {"{{lane}}": _greatest("ff_queue_depth", "lane")}),
     Panel(
-        "Executions by state",
+        "Runs by state",
         "short",
         {"{{state}}": f"sum by (state) ({_greatest('ff_executions', 'lane', 'state')})"},
     ),
     Panel("Held-back runs by lane", "short", {"{{lane}}": _greatest("ff_held_back", "lane")}),
     Panel("Workers", "short", {"{{state}}": _greatest("ff_workers", "state")}),
     Panel(
-        "Finished runs by kind",
+        "Ended runs by handler",
         "ops",
         {"{{kind}} {{outcome}}": _rate("ff_execution_ended_total", "kind", "outcome")},
         "The alert ExecutionsFailing is based on these rates.",
     ),
     Panel(
-        "Waiting time by kind, p95",
+        "Waiting time by handler, p95",
         "s",
         {"{{kind}}": _quantile(0.95, "ff_execution_waiting_seconds", "kind")},
     ),
     Panel(
-        "Running time by kind, p95",
+        "Running time by handler, p95",
         "s",
         {"{{kind}}": _quantile(0.95, "ff_execution_running_seconds", "kind")},
     ),

@@ -98,12 +98,12 @@ def render_modules() -> str:
         lines.append(f"| [`{name}`]({module.page}{anchor}) | {module.purpose} |")
     lines += [
         "",
-        "## Old import paths",
+        "## Other import paths",
         "",
-        "These modules have moved, and their old paths still work at run time.",
-        "Type checkers cannot follow the old paths, so import from a public module in new code.",
+        "These import paths also work at run time.",
+        "Type checkers cannot follow them, so import from a public module in new code.",
         "",
-        "| old path | current module |",
+        "| path | module |",
         "| --- | --- |",
         *(f"| `{old}` | `{new}` |" for old, new in MOVED.items() if old not in JOURNALS_ONLY),
     ]

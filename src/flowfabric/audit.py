@@ -264,7 +264,7 @@ class _Auditor:
     async def _check_record(self, record: Record, owner: Execution | None) -> list[Violation]:
         findings: list[Finding] = []
         if owner is None and checks.owner_id(record) is not None and not await self._is_being_removed(record):
-            findings.append(("no_orphans", "its execution is missing"))
+            findings.append(("no_orphans", "its run is missing"))
         findings += await self._check_invariants(record, owner)
         findings += await self._check_lock(record)
         unseen = sorted(row for row in _rows_or_none(record) if row not in self._rows_seen)
@@ -325,7 +325,7 @@ class _Auditor:
     async def _check_quota(self, stored: QuotaPolicy) -> list[Finding]:
         findings = list(checks.check_split(stored.sharing, {ACTIVE: free_slots(stored)}))
         if stored.sharing is not None and stored.waiting:
-            findings.append(("shares", "the quota is split, although executions may be waiting for it"))
+            findings.append(("shares", "the quota is split, although runs may be waiting for it"))
         quota = await self._total(stored)
         admissions = len(await self._keys_of(Admission, stored.identity))
         windows = await self._all(QuotaWindow, stored.identity)

@@ -208,7 +208,7 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d",
-        summary="how long to keep finished runs and flows, and the event log, such as `7d`, or `off`",
+        summary="how long to keep ended runs and flows, and the event log, such as `7d`, or `off`",
     ),
     Setting(
         name="failed_retention",
@@ -600,8 +600,7 @@ OTHERS: Final = {
     "DJANGO_SETTINGS_MODULE": "If set, commands that take an app and pool processes set Django up first.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
-        "The number of waiting executions, and of finished executions, that `bench growth` uses. Default: "
-        "1000000."
+        "The number of waiting runs, and of ended runs, that `bench growth` uses. Default: 1000000."
     ),
 }
 """The environment variables that FlowFabric reads in addition to the server and worker settings."""

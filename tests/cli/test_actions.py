@@ -49,7 +49,7 @@ def test_an_action_shows_only_its_own_options(verb, action, help_of) -> None:
 @pytest.mark.parametrize(
     ("words", "positionals"),
     [
-        ("schedule create", "NAME KIND [INPUT]"),
+        ("schedule create", "NAME HANDLER [INPUT]"),
         ("schedule backfill", "NAME START [END]"),
         ("schedule --tz UTC next", "EXPRESSION"),
         ("schedule pause nightly", "NAME"),

@@ -23,7 +23,7 @@ def test_a_filter_is_counted_and_needs_a_yes_from_a_terminal(shell, monkeypatch,
     chosen, other = shell.submit("mail"), shell.submit("video")
     monkeypatch.setattr("sys.stdin", stdin)
     assert shell.run("cancel", "--kind", "mail")[0] == code
-    assert shell.err.startswith("1 execution, the oldest from ")
+    assert shell.err.startswith("1 run, the oldest from ")
     assert (shell.state(chosen), shell.state(other)) == (state, "waiting")
 
 

@@ -112,7 +112,7 @@ def test_a_change_is_refused_if_the_key_names_several_runs(shell, order):
         assert all(run in shell.err for run in runs)
     for command in ("cancel", "pause", "delete"):
         assert shell.run(*with_key(command))[0] == 1
-        assert shell.err.startswith("2 executions")
+        assert shell.err.startswith("2 runs")
     assert shell.out("events") == before
 
 

@@ -13,7 +13,7 @@ NOBODY = "{fp:7}:01997b3e-0000-7000-8000-000000000000"
 def test_submit_prints_the_id_and_list_shows_it(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--priority", "5", "--tag", "team.name=media")
     header, row = shell.out("list").splitlines()
-    assert header.split() == ["EXECUTION", "STATE", "KIND", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"]
+    assert header.split() == ["RUN", "STATE", "HANDLER", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"]
     assert row.split()[:5] == [execution_id, "waiting", "greet", "default", "5"]
 
 
@@ -218,7 +218,7 @@ def test_a_signal_may_come_before_the_wait_and_is_recognised_when_it_comes_again
     execution_id = shell.submit("ask", "ada")
     words = ("signal", execution_id, "paid", "--payload", "3", "--idempotency-key", "payment 1")
     signal_id = shell.out(*words)
-    assert "kept until the execution waits for it" in shell.err
+    assert "kept until the run waits for it" in shell.err
     assert shell.out(*words) == signal_id
     assert "received before" in shell.err
     assert [kept["signal_name"] for kept in shell.json("show", execution_id)["mailbox"]] == ["paid"]

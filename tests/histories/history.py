@@ -206,7 +206,7 @@ class History:
                     raise Fault(f"{self._name(run)} is held back without a remedy: {reason}")
             except REFUSALS as refusal:
                 # Another run may have changed the lock's state since the reason was stored.
-                if "has changed since the execution read it. Cancel it" not in str(refusal):
+                if "has changed since the run read it. Cancel it" not in str(refusal):
                     raise Fault(f"the remedy for {self._name(run)} is refused: {refusal}") from refusal
                 await handle.cancel()
 

@@ -50,7 +50,7 @@ class Parser(argparse.ArgumentParser):
             options: further keyword arguments for ``add_argument``.
         """
         if formerly:
-            text = f"{text}; formerly {formerly}"
+            text = f"{text}; also spelled {formerly}"
         if shown is not None:
             text = f"{text} (default: {shown})"
         flag, _, value = usage.rpartition(" ")

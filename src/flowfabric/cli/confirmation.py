@@ -25,4 +25,4 @@ def is_confirmed(summary: str, question: str) -> bool:
 
 def counted(count: int) -> str:
     """Return a number of executions in words."""
-    return "1 execution" if count == 1 else f"{count} executions"
+    return "1 run" if count == 1 else f"{count} runs"

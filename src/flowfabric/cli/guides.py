@@ -16,7 +16,7 @@ common tasks:
   get an alert for a failure  flowfabric kinds --help"""
 
 _ALERTS: Final = """\
-alerts for a kind's first failure:
+alerts for a handler's first failure:
   A failure hook is a handler that is submitted for every run that ends
   without success, from the first on. Let it send your mail or chat message:
     from flowfabric import Failure
@@ -30,7 +30,7 @@ alerts for a kind's first failure:
   With Prometheus, start workers and servers with --metrics-listen, and alert on
     sum by (kind) (increase(
       ff_execution_ended_total{outcome=~"failed|expired"}[5m])) > 0
-  The shipped rule in deploy/alerts.yaml waits until 5% of a kind's runs fail."""
+  The rule in deploy/alerts.yaml waits until 5% of a handler's runs fail."""
 
 EPILOGS: Final = {
     "list": """\

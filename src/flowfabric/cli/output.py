@@ -98,8 +98,8 @@ def table_lines(
 ) -> list[str]:
     """Format rows as aligned columns, truncating the column at index ``flexible`` to fit ``width``.
 
-    >>> table_lines(["ID", "KIND"], [["1", "a long kind name"]], flexible=1, width=13)
-    ['ID  KIND', '1   a long k…']
+    >>> table_lines(["ID", "LANE"], [["1", "a long lane name"]], flexible=1, width=13)
+    ['ID  LANE', '1   a long l…']
     """
     cells = [list(headers), *([printable(cell) for cell in row] for row in rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headers))]

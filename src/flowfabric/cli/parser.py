@@ -26,7 +26,7 @@ ENVIRONMENT: Final = {
     "FF_URL": "URL of the store or server; --url overrides it",
     "FF_TOKEN": "API token, used when the URL points to a server",
     "FF_NAMESPACE": "namespace to work in; --namespace overrides it",
-    "FF_RETENTION": "how long workers and `retention` keep finished runs, such as 7d, or off "
+    "FF_RETENTION": "how long workers and `retention` keep ended runs, such as 7d, or off "
     f"(default: {constants.DEFAULT_RETENTION_DAYS}d)",
     "FF_FAILED_RETENTION": "how long to keep failed and expired runs "
     f"(default: FF_RETENTION if set, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d)",
@@ -45,7 +45,7 @@ The placeholder hides an argument from the general help, because each action des
 _APP: Final = "the FlowFabric app as module:attribute, such as app:ff"
 _JSON: Final = "JSON text, @file, or - for stdin"
 _BY_NAME: Final = "the input is an object of the handler's arguments by name, even if it could be the first"
-_KIND: Final = "kind of run, which is the handler's name"
+_KIND: Final = "the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
 _SINCE: Final = (
     "a duration such as 1h30m or 1w, a date such as 2026-12-26 (from 00:00 UTC), "
@@ -163,12 +163,12 @@ def _running_verbs(verbs: Any) -> None:
     summary = "list the unfinished runs that an app's code could not resume, without changing the store"
     verb = _verb(verbs, "check", summary, "check:check", writes=False)
     verb.add("APP", _APP)
-    verb.add("--kind KIND", "only runs of this kind")
+    verb.add("--kind HANDLER", "only runs of this handler")
     verb.add("--strict", "judge the app as a strict one, so that drift fails the check too")
 
     summary = "submit a run, and optionally wait for its result"
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
-    verb.add("KIND", _KIND)
+    verb.add("HANDLER", _KIND, dest="kind")
     verb.add("[INPUT]", f"the run's input: {_JSON}", shown="null")
     verb.add("--arguments", _BY_NAME)
     verb.add(
@@ -191,12 +191,12 @@ def _reading_verbs(verbs: Any) -> None:
     )
     verb.add("NAME", "the lock's name")
 
-    summary = "find runs by tag, key, kind, state or time, and list them, newest first"
+    summary = "find runs by tag, key, handler, state or time, and list them, newest first"
     verb = _verb(verbs, "list", summary, "lists:list_executions", writes=False)
     _filter_options(verb, failure_formerly="--reason")
     _page_options(verb)
 
-    summary = "list kinds with their failure rates, waiting times and running times"
+    summary = "list handlers with their failure rates, waiting times and running times"
     verb = _verb(verbs, "kinds", summary, "reports:list_kinds", writes=False)
     text = f"start of the period, rounded down to the hour and at most 31 days ago: {_SINCE}"
     verb.add("--since TIME", text, values.since, default="24h", shown="24h")
@@ -238,8 +238,8 @@ def _reading_verbs(verbs: Any) -> None:
     either.add_argument(
         "--attempt",
         type=values.whole,
-        metavar="N",
-        help="only the frames of this attempt; the first attempt is 0",
+        metavar="INDEX",
+        help="only the frames of the attempt with this index; attempt 1 has the index 0",
     )
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
@@ -260,13 +260,13 @@ def _operating_verbs(verbs: Any) -> None:
     _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add("--no-rollback", "cancel immediately, without running compensations")
 
-    verb = _verb(verbs, "replay", "start finished runs again", "executions:operate", writes=True)
+    verb = _verb(verbs, "replay", "start ended runs again", "executions:operate", writes=True)
     _ids_or_filter(verb, failure_formerly="--reason")
     verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
     verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
     text = (
         "the complete corrected input, not only the changed fields, for one run (ID or --key) "
-        f"that has finished or is held back for its input; `show` prints the stored one: {_JSON}"
+        f"that has ended or is held back for its input; `show` prints the stored one: {_JSON}"
     )
     verb.add("--input INPUT", text, shown="the stored input")
     _correction(verb)
@@ -290,7 +290,7 @@ def _operating_verbs(verbs: Any) -> None:
     _ids_or_filter(verb)
     verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
 
-    summary = "delete finished runs and their descendants for good, with all their data"
+    summary = "delete ended runs and their descendants for good, with all their data"
     verb = _verb(verbs, "delete", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
     _note(verb)
@@ -509,17 +509,17 @@ def _workers_verb(verbs: Any) -> None:
 def _declarations_verb(verbs: Any) -> None:
     summary = "inspect or delete the handler declarations that workers have published"
     verb = _verb_with_actions(verbs, "declarations", summary, "declarations:manage_declarations")
-    verb.add("[KIND]", _POSITIONAL)
+    verb.add("[HANDLER]", _POSITIONAL, dest="kind")
     _note(verb)
 
     # The list and show actions do not reject other actions' options. manage_declarations checks --because
     # itself, and accepts an empty note with any action.
-    kind, only_kind = {"KIND": _KIND}, {"[KIND]": "only the declarations of this kind of run"}
+    kind, only_kind = {"HANDLER": _KIND}, {"[HANDLER]": "only the declarations of this handler"}
     verb.add_action("list", "list handler declarations", writes=False, takes=only_kind, strict=False)
     verb.add_action(
-        "show", "show a kind's declarations with their schemas", writes=False, takes=kind, strict=False
+        "show", "show a handler's declarations with their schemas", writes=False, takes=kind, strict=False
     )
-    verb.add_action("delete", "delete a kind's declarations", "--because", writes=True, takes=kind)
+    verb.add_action("delete", "delete a handler's declarations", "--because", writes=True, takes=kind)
 
 
 def _schedule_verb(verbs: Any) -> None:
@@ -563,7 +563,7 @@ def _schedule_verb(verbs: Any) -> None:
         "--arguments",
         *submission_flags,
         writes=True,
-        takes=name | {"KIND": _KIND, "[INPUT]": f"input of each run: {_JSON} (default: null)"},
+        takes=name | {"HANDLER": _KIND, "[INPUT]": f"input of each run: {_JSON} (default: null)"},
     )
     summary = "override a schedule's timing; omitted options stay unchanged"
     verb.add_action("change", summary, "--because", writes=True, takes=name | timing)
@@ -627,7 +627,7 @@ def _store_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs", writes=True)
     verb.add("APP", _APP)
 
-    summary = "delete finished runs past their retention period, in all namespaces, in one pass"
+    summary = "delete ended runs past their retention period, in all namespaces, in one pass"
     verb = _verb(verbs, "retention", summary, "maintenance:trim", writes=True)
     verb.add(
         "--older-than TIME",
@@ -779,7 +779,7 @@ def _process_options(verb: Parser) -> None:
 
 def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     """Add the options that select executions; ``verbs.lists.filter_of`` reads them."""
-    verb.add("--kind KIND", "only runs of this kind")
+    verb.add("--kind HANDLER", "only runs of this handler")
     text = (
         "only runs in this state: waiting, delayed, rate-limited, waiting-for-others, running, suspended, "
         "completed, failed, cancelled, expired, skipped, retrying or open"

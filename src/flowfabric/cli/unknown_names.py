@@ -74,7 +74,7 @@ async def warn_of_submissions(
             known.update(kind for worker in workers for kind in worker.kinds)
             # Before the first worker every kind is unknown, and a worker that lists no kinds takes them all.
             if known and all(worker.kinds for worker in workers):
-                warn_of_unknown(kinds, known, "no worker has declared a handler for the kind")
+                warn_of_unknown(kinds, known, "no worker has declared the handler")
         if dimensions := {name for policy in policies for name in policy.limits or ()}:
             budgets = [
                 one async for page in pages(engine, ListBudgetsArgs(), "after") for one in page.budgets
@@ -108,7 +108,7 @@ async def warn_of_unmatched(engine: AnyEngine, namespace: str, selection: Execut
                 print_note(f"warning: no retained run {clause}.")
         if selection.kind is not None and await is_unused(ExecutionFilter(kind=selection.kind)):
             kinds = {one.kind for one in await _declarations(engine, namespace)}
-            warn_of_unknown([selection.kind], kinds, "no retained run or handler has the kind")
+            warn_of_unknown([selection.kind], kinds, "no retained run or worker has the handler")
     if selection.lane is not None:
         await warn_of_unknown_lanes(engine, namespace, [selection.lane])
 

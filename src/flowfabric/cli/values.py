@@ -160,7 +160,7 @@ def execution_id(text: str) -> str:
         return parse_any_execution_id(text)
     except InvalidInput as error:
         raise ArgumentTypeError(
-            f"{text!r} is not an execution id ({error.rule}); write it in full, as in '{{fp:7}}:<uuid>', "
+            f"{text!r} is not a run id ({error.rule}); write it in full, as in '{{fp:7}}:<uuid>', "
             "or pass an idempotency key with --key"
         ) from error
 

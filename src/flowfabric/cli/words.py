@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 _WORDS: Final = {
     "runnable": "waiting",
     "terminal": "ended",
-    "ended_success": "succeeded",
+    "success": "completed",
+    "attempt_terminal": "attempt ended",
+    "ended_success": "completed",
+    "failed_terminal": "failed",
     "ended_failure": "failed",
     "ended_cancelled": "cancelled",
     "interrupted_reclaimed": "interrupted",
@@ -28,6 +31,7 @@ _CATEGORIES: Final = {
     "budget_exceeded": "budget exceeded",
 }
 """The failure categories that workers assign. An ordinary exception is named by its own text."""
+_LABELS: Final = {"execution_kind": "handler", "terminal_outcome": "outcome"}
 _CODE_FIELDS: Final = ("state", "phase", "outcome", "source", "policy", "reason_code", "blocking_reason")
 _TIME_FIELDS: Final = ("_at", "_until", "_at_ms", "until_ms")
 
@@ -60,5 +64,6 @@ def plain_details(details: Mapping[str, object], codes: Collection[str] = ()) ->
         elif name.endswith(_CODE_FIELDS) or name in codes:
             text = plain(text)
         if text:
-            parts.append(f"{name.replace('_', ' ')}: {text}")
+            label = _LABELS.get(name) or name.replace("execution", "run").replace("_", " ")
+            parts.append(f"{label}: {text}")
     return ", ".join(parts)

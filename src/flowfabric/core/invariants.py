@@ -157,23 +157,23 @@ def _legal_situation(records: ExecutionRecords) -> Iterator[str]:
     if situation_of(execution) is None:
         yield f"no legal state has the phase {execution.phase} and the outcome {execution.outcome}"
     if execution.blockers and execution.phase is not LifecyclePhase.RUNNABLE:
-        yield f"the execution is blocked although it is {execution.phase}"
+        yield f"the run is blocked although its phase is {execution.phase}"
     if execution.hold_back is not None and execution.phase is not LifecyclePhase.RUNNABLE:
-        yield f"the execution is held back although it is {execution.phase}"
+        yield f"the run is held back although its phase is {execution.phase}"
     kinds = [blocker.kind for blocker in execution.blockers]
     if len(set(kinds)) < len(kinds):
-        yield "the execution has two blockers of the same kind"
+        yield "the run has two blockers of the same kind"
     for blocker in execution.blockers:
         ends = blocker.until_ms is not None
         may_end = blocker.kind in (BlockerKind.ROUTE, BlockerKind.CHILDREN, BlockerKind.BUDGET)
         if not may_end and ends is not (blocker.kind is BlockerKind.TIME):
             yield f"the {blocker.kind} blocker has an invalid end time: {blocker.until_ms}"
     if execution.pause_reason is not None and execution.phase not in PAUSABLE:
-        yield f"a pause is pending although the execution is {execution.phase}"
+        yield f"a pause is pending although the run's phase is {execution.phase}"
     if execution.admitted_round is not None and execution.lease is None:
-        yield "the execution holds a quota admission but has no lease"
+        yield "the run holds a quota admission but has no lease"
     if execution.suspension_id is not None and execution.phase is not LifecyclePhase.SUSPENDED:
-        yield f"the execution has an open suspension although it is {execution.phase}"
+        yield f"the run has an open suspension although its phase is {execution.phase}"
 
 
 def _terminal_is_clean(records: ExecutionRecords) -> Iterator[str]:
@@ -181,19 +181,19 @@ def _terminal_is_clean(records: ExecutionRecords) -> Iterator[str]:
     if execution.phase is not LifecyclePhase.TERMINAL:
         if execution.outcome is not TerminalOutcome.NONE or execution.completed_at is not None:
             yield (
-                f"the execution is {execution.phase} but has an outcome or end time: {execution.outcome} "
+                f"its phase is {execution.phase}, but it has an outcome or end time: {execution.outcome} "
                 f"at {execution.completed_at}"
             )
         return
     if execution.completed_at is None:
-        yield "the execution has ended but has no end time"
+        yield "the run has ended but has no end time"
     left = [
         name
         for name in ("lease", "grant", "blockers", "suspension_id", "waitpoint_id", "open_waitpoint_ids")
         if getattr(execution, name)
     ]
     if left:
-        yield f"the execution has ended but still has {', '.join(left)}"
+        yield f"the run has ended but still has {', '.join(left)}"
     attempt = execution.attempt
     if attempt is not None and (attempt.ended_at is None or attempt.timeout_at is not None):
         yield f"its last attempt has not ended: {attempt.state}"
@@ -239,7 +239,7 @@ def _grant_fits(records: ExecutionRecords) -> Iterator[str]:
     lapsed = execution.lease is not None and execution.lease.state is not LeaseState.HELD
     fits = lapsed if grant.kind is GrantKind.RECLAIM else execution.phase is LifecyclePhase.RUNNABLE
     if not fits:
-        yield f"the execution has a {grant.kind} grant that its state ({execution.phase}) does not allow"
+        yield f"the run has a {grant.kind} grant that its phase ({execution.phase}) does not allow"
 
 
 def _one_lease(records: ExecutionRecords) -> Iterator[str]:
@@ -292,16 +292,16 @@ def _attempts_without_gaps(records: ExecutionRecords) -> Iterator[str]:
     if sorted(index for index in indices if index >= first) != list(
         range(first, execution.attempt_count - 1)
     ):
-        yield f"the past attempts are {sorted(indices)}, but the attempt count is {execution.attempt_count}"
+        yield f"the past indexes are {sorted(indices)}, but the attempt count is {execution.attempt_count}"
     for past in records.past_attempts:
         if past.attempt.ended_at is None:
-            yield f"attempt {past.attempt.attempt_index} was superseded before it ended"
+            yield f"the attempt with index {past.attempt.attempt_index} was superseded before it ended"
     if attempt is None:
         return
     # The first attempt can be a replay, if the execution ended before it was ever claimed.
     is_first = latest == 0 and attempt.generation == 0
     if (attempt.attempt_type == INITIAL) is not is_first:
-        yield f"attempt {latest} has the wrong type: {attempt.attempt_type}"
+        yield f"the attempt with index {latest} has the wrong type: {attempt.attempt_type}"
 
 
 def _limits_hold(records: ExecutionRecords) -> Iterator[str]:
@@ -355,10 +355,10 @@ def _suspension_matches(records: ExecutionRecords) -> Iterator[str]:
         yield f"its suspension {execution.suspension_id} is missing"
         return
     if suspension.closed_at is not None:
-        yield "the execution is suspended, but its suspension is closed"
+        yield "the run is suspended, but its suspension is closed"
     index = None if execution.attempt is None else execution.attempt.attempt_index
     if suspension.attempt_index != index:
-        yield f"the suspension belongs to attempt {suspension.attempt_index}, but the latest is {index}"
+        yield f"the suspension has the attempt index {suspension.attempt_index}, but the latest is {index}"
     active = {point.waitpoint_id for point in records.waitpoints if point.state == WaitpointState.ACTIVE}
     closed = {point.waitpoint_id for point in records.waitpoints if point.state == WaitpointState.CLOSED}
     missing = set(suspension.waitpoint_ids) - active - closed
@@ -371,7 +371,7 @@ def _waitpoints_match(records: ExecutionRecords) -> Iterator[str]:
     opened = {point.waitpoint_id for point in records.waitpoints if point.state != WaitpointState.CLOSED}
     if opened != set(execution.open_waitpoint_ids):
         yield (
-            f"the open waitpoints are {sorted(opened)}, but the execution lists "
+            f"the open waitpoints are {sorted(opened)}, but the run lists "
             f"{sorted(execution.open_waitpoint_ids)}"
         )
     for waitpoint in records.waitpoints:
@@ -423,7 +423,7 @@ def _waiters_are_listed(records: ExecutionRecords) -> Iterator[str]:
     if unlisted := set(execution.awaited_executions) - set(execution.retained_executions):
         yield f"it awaits {sorted(unlisted)[:3]}, but will not be woken when they end"
     if execution.waiters_due_at is not None and execution.phase is not LifecyclePhase.TERMINAL:
-        yield f"the executions that await it are due to be woken although it is {execution.phase}"
+        yield f"the runs that await it are due to be woken although its phase is {execution.phase}"
 
 
 def _rollback_goes_on(records: ExecutionRecords) -> Iterator[str]:
@@ -577,7 +577,7 @@ def _one_verdict(records: FlowRecords) -> Iterator[str]:
             continue
         ended = child.phase is LifecyclePhase.TERMINAL
         if group.state == IMPOSSIBLE and not ended and child.rollback is None:
-            yield f"{name} is {child.phase} although its join can no longer be satisfied"
+            yield f"{name} is in the phase {child.phase} although its join can no longer be satisfied"
         if not ended and child.unresolved_dependencies != open_dependencies(group):
             yield (
                 f"{name} is waiting for {child.unresolved_dependencies} dependencies, but its join has "
@@ -605,7 +605,7 @@ def _cancelled_with_its_members(records: FlowRecords) -> Iterator[str]:
         waits = member.cancel_requested_at is not None or records.flow.identity in records.with_messages
         ended = execution.phase is LifecyclePhase.TERMINAL
         if not ended and not waits and cancels(records.flow, execution):
-            yield f"{execution.execution_id} is {execution.phase} and has no pending cancellation"
+            yield f"{execution.execution_id} has the phase {execution.phase} and no pending cancellation"
 
 
 def _members_counted_once(records: FlowRecords) -> Iterator[str]:
@@ -680,11 +680,11 @@ def check_key_reservation(
         yield "create_once", "the idempotency key is stored under the wrong identity"
     is_due = reservation.outlived or reservation.expires_at <= now
     if reservation.confirmed and execution is None and not is_due:
-        yield "create_once", f"its execution {reservation.execution_id} is missing"
+        yield "create_once", f"its run {reservation.execution_id} is missing"
     # Check only confirmed reservations. The execution id of an unconfirmed reservation may since have been
     # taken by another namespace.
     if reservation.confirmed and execution is not None and execution.namespace != reservation.namespace:
-        yield "namespaces_agree", f"its execution is in another namespace, {execution.namespace!r}"
+        yield "namespaces_agree", f"its run is in another namespace, {execution.namespace!r}"
 
 
 def check_mailbox(mailbox: Waitpoint, pages: Iterable[MailboxPage]) -> Iterator[Finding]:

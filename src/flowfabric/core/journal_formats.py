@@ -54,7 +54,7 @@ def require_readable(formats: Collection[int], execution: Execution) -> None:
     """Raise ``CapabilityMismatch`` if the journal has begun in a format that the worker does not read."""
     if not can_read(formats, execution):
         raise errors.CapabilityMismatch(
-            f"The worker does not read journal format {execution.worker_format}. Claim the execution with a "
+            f"The worker does not read journal format {execution.worker_format}. Claim the run with a "
             "worker that lists this format in journal_formats.",
             execution_id=execution.execution_id,
             journal_format=execution.worker_format,

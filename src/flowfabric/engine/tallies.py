@@ -190,7 +190,7 @@ class Tallies:
         for result in await asyncio.gather(*writes):
             if isinstance(result, Exception):
                 self._fault_log.warn(
-                    log, "could not save the counts of finished executions, trying again later", result
+                    log, "could not save the counts of ended runs, trying again later", result
                 )
                 return False
         hour.saved = max(hour.saved, total)

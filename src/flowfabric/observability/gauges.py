@@ -58,11 +58,12 @@ STATES: Final = {
 
 
 _MEANINGS: Final = {
-    "ff_queue_depth{lane}": "Executions that are waiting for a worker and can be claimed now.",
-    "ff_executions{lane,state}": "Unfinished executions by state: eligible, delayed, blocked, active or "
-    "suspended. An active execution whose lease has expired also counts as eligible.",
-    "ff_held_back{lane}": "Executions that a worker could not continue, and that wait for their next try. "
-    "They also count as blocked or eligible.",
+    "ff_queue_depth{lane}": "Runs that are waiting for a worker and can be claimed now.",
+    "ff_executions{lane,state}": "Unfinished runs by `state`: `eligible` (a worker can claim them), "
+    "`delayed`, `blocked`, `active` (running) or `suspended`. "
+    "A running run whose lease has expired also counts as `eligible`.",
+    "ff_held_back{lane}": "Runs that a worker could not continue, and that wait for their next try. "
+    "They also count as `blocked` or `eligible`.",
     "ff_workers{state}": "Registered workers by state: live, or silent if their heartbeat is overdue.",
     "ff_cancel_backlog_depth": "Members of cancelled flows that have not been cancelled yet.",
     "ff_message_backlog_depth": "Outbox messages that have not been delivered to other partitions yet.",

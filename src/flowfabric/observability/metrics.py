@@ -96,19 +96,18 @@ _METRICS: Final = {
     "ff_quota_hit_total{reason}": "Claims that a quota policy refused, by reason: rate or concurrency.",
     "ff_edge_group_policy_total{policy}": "Join policies set on flow members: all_of, any_of or quorum.",
     "ff_claim_from_grant_duration_seconds{lane}": "Duration of claim requests, observed once for each "
-    "execution claimed.",
+    "run claimed.",
     "ff_lease_renewal_total{outcome}": "Lease renewals, by outcome: ok or error.",
     "ff_attempt_outcome_total{lane,outcome}": "Finished attempts, by outcome: ok, error, timeout, cancelled, "
     "or retry if another attempt follows.",
-    "ff_claim_to_complete_seconds{lane}": "Time from claiming an execution to completing it.",
-    "ff_submit_to_complete_seconds{lane}": "Time from submission to completion, for executions whose id "
+    "ff_claim_to_complete_seconds{lane}": "Time from claiming a run to completing it.",
+    "ff_submit_to_complete_seconds{lane}": "Time from submission to completion, for runs whose id "
     "contains the submission time.",
-    "ff_execution_ended_total{kind,outcome}": "Executions that this process ended in the store, by outcome: "
+    "ff_execution_ended_total{kind,outcome}": "Runs that this process ended in the store, by outcome: "
     "completed, failed, expired, cancelled or skipped.",
     "ff_execution_waiting_seconds{kind}": "Time from becoming due to the first claim, observed when the "
-    "execution ends.",
-    "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the execution "
-    "ends.",
+    "run ends.",
+    "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the run ends.",
     "ff_drift_total{kind}": "Recorded calls to which unchanged code has given other arguments.",
     "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot or process.",
     "ff_commit_total{outcome}": "Commits, by outcome: committed or conflict.",

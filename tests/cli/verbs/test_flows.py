@@ -45,12 +45,12 @@ def test_the_flow_is_drawn(shell: Shell) -> None:
     made = submit(shell)
     ids = made["members"]
     assert rows_of(shell.out("flow", "show", made["flow_id"])) == [
-        "MEMBER KIND STATE EXECUTION AFTER",
+        "MEMBER HANDLER STATE RUN AFTER",
         f"#0 left fetch waiting {ids['left']}",
         f"#1 right fetch delayed {ids['right']}",
-        f"#2 report report waiting for others {ids['report']} #0 #1: all of 2 (0 succeeded, pending)",
-        f"#3 short short waiting for others {ids['short']} #0 #1: 1 of 2 (0 succeeded, pending)",
-        f"#4 mail mail waiting for others {ids['mail']} #2 #3: any of 2 (0 succeeded, pending)",
+        f"#2 report report waiting for others {ids['report']} #0 #1: all of 2 (0 completed, pending)",
+        f"#3 short short waiting for others {ids['short']} #0 #1: 1 of 2 (0 completed, pending)",
+        f"#4 mail mail waiting for others {ids['mail']} #2 #3: any of 2 (0 completed, pending)",
     ]
 
 

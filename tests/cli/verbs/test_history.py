@@ -75,7 +75,7 @@ def test_steps_and_logs_stay_text(shell, ff):
     assert "label \\u202e" in shell.out("steps", own)
     lines = shell.out("logs", own).splitlines()
     assert lines[1] == "  | 2027-01-01 INFO forged \\x1b[31m"
-    assert lines[2].endswith("INFO shop [attempt 0] second")
+    assert lines[2].endswith("INFO shop [attempt 1] second")
     page = shell.json("logs", own, "--level", "warning")
     assert (len(page["logs"]), page["dropped"], page["next_cursor"]) == (1, 0, None)
     assert set(page["logs"][0]) == {"at", "level", "logger", "message", "step", "attempt"}
@@ -93,7 +93,7 @@ def test_show_is_short_unless_all_is_asked_for(shell, ff):
 def test_delete_counts_and_asks_also_for_ids(shell, ff, monkeypatch):
     first, second = (ended(ff, "order", "1") for _ in range(2))
     assert shell.run("delete", first)[0] == 1
-    assert "1 execution, including descendants" in shell.err
+    assert "1 run, including descendants" in shell.err
     assert shell.run("delete", "--yes")[0] == 2
     for answer, code in (("n", 1), ("y", 0)):
         monkeypatch.setattr("sys.stdin", Terminal(f"{answer}\n"))
@@ -141,5 +141,5 @@ def test_a_flow_is_deleted_as_a_whole(shell, ff):
     ff.sim.advance(5)
     [member] = shell.json("list")["executions"]
     assert (shell.run("delete", member["execution_id"], "--yes")[0], flow_id in shell.err) == (1, True)
-    assert shell.out("flow", "delete", flow_id).endswith("with 1 execution")
+    assert shell.out("flow", "delete", flow_id).endswith("with 1 run")
     assert (shell.json("list")["executions"], shell.json("flow", "list")["flows"]) == ([], [])

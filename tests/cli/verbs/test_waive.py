@@ -58,9 +58,7 @@ def test_a_refused_id_does_not_stop_the_others(shell, ids):
 def test_a_filter_shows_its_effects_and_needs_a_yes(shell, ids, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.operations.bulk.EFFECTS_MAX", 1)
     assert shell.run("waive", "--held-back")[0] == 1
-    assert shell.err.startswith(
-        "2 executions, if waived: 'pay' runs.\nNot shown: the effects on 1 execution."
-    )
+    assert shell.err.startswith("2 runs, if waived: 'pay' runs.\nNot shown: the effects on 1 run.")
     assert "Filter: --held-back," in shell.err
     assert listed(shell) == set(ids)
     assert shell.json("waive", "--held-back", "--yes") == {"count": 3}

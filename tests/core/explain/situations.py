@@ -254,7 +254,7 @@ SITUATIONS = {
         BlockerKind.BUDGET, "budget llm: the hard limit of tokens is reached", blocker={"waits_for": "id"}
     ),
     "a budget, by hand": blocked(BlockerKind.BUDGET),
-    "a quota": blocked(BlockerKind.QUOTA, "quota policy mail: 4 are active", blocker={"waits_for": "id"}),
+    "a quota": blocked(BlockerKind.QUOTA, "quota policy mail: 4 are running", blocker={"waits_for": "id"}),
     **{
         f"a key's rate in {seconds} s": quota(window_seconds=seconds, window_full_until=NOW + 900)
         for seconds in (1, 60, 600, 3_600, 86_400)

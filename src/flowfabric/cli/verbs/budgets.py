@@ -137,7 +137,7 @@ async def _top(arguments: Namespace) -> int:
         )
     unit = top.dimension
     rows = [[row.spender, row.execution_kind, f"{row.spent.get(unit, 0)} {unit}"] for row in top.spenders]
-    return print_result(arguments, top, *table(["SPENDER", "KIND", "SPENT"], rows, flexible=1))
+    return print_result(arguments, top, *table(["SPENDER", "HANDLER", "SPENT"], rows, flexible=1))
 
 
 async def _limit(arguments: Namespace) -> int:
@@ -248,9 +248,9 @@ async def _show_quota(arguments: Namespace) -> int:
         ("id", limits.quota_policy_id),
         ("rate", _rate(limits)),
         ("at once", limits.max_concurrent or "no limit"),
-        ("active", limits.active),
+        ("running", limits.active),
         *override_fields(limits.overrides),
     ]
     rows = [[usage.key, usage.active, usage.waiting, usage.begun] for usage in keys]
-    busiest = table(["KEY", "ACTIVE", "WAITING", "BEGUN"], rows, flexible=0) if rows else []
+    busiest = table(["KEY", "RUNNING", "WAITING", "BEGUN"], rows, flexible=0) if rows else []
     return print_result(arguments, {**to_wire(limits), "busiest_keys": keys}, *field_lines(fields), *busiest)

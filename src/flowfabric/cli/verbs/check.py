@@ -86,8 +86,8 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
                     print_note(f"not checked: {line}")
             checked += len(rows)
     for kind, count in sorted(other_kinds.items()):
-        print_note(f"not checked: {count} of kind {kind!r}, for which this app has no handler")
-    print_note(f"{checked - unchecked} open executions checked, {held_back} would be held back or go wrong")
+        print_note(f"not checked: {count} of the handler {kind!r}, which this app does not have")
+    print_note(f"{checked - unchecked} open runs checked, {held_back} would be held back or go wrong")
     return REFUSED if held_back else OK
 
 

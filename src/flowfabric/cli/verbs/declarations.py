@@ -23,7 +23,7 @@ def manage_declarations(arguments: Namespace) -> int:
     """Run ``flowfabric declarations``."""
     if arguments.kind is None and arguments.action != "list":
         raise UsageError(
-            f"'declarations {arguments.action}' needs a kind. Run 'declarations list' to see the known kinds."
+            f"'declarations {arguments.action}' needs a handler name. Run 'declarations list' to see them."
         )
     if arguments.reason and arguments.action != "delete":
         raise UsageError("--because can only be used with 'declarations delete'.")
@@ -43,7 +43,9 @@ async def _list(arguments: Namespace) -> int:
         ]
         for declaration in declarations
     ]
-    lines = table(["KIND", "VERSION", "STATE", "LANE", "CAPABILITIES", "DESCRIPTION"], rows) if rows else []
+    lines = (
+        table(["HANDLER", "VERSION", "STATE", "LANE", "CAPABILITIES", "DESCRIPTION"], rows) if rows else []
+    )
     note = "" if rows else "no worker has published a declaration"
     print_each(arguments, msgspec.to_builtins(declarations), *lines, note=note)
     return OK
@@ -54,11 +56,11 @@ async def _show(arguments: Namespace) -> int:
     if not declarations:
         raise NotFound(
             f"No worker has published a handler declaration for {arguments.kind!r}. "
-            "Check the kind and the namespace."
+            "Check the handler name and the namespace."
         )
     for declaration in declarations:
         fields = [
-            ("kind", declaration.kind),
+            ("handler", declaration.kind),
             ("version", f"{declaration.version} ({_state(declaration)})"),
             ("description", declaration.description),
             ("lane", declaration.lane),

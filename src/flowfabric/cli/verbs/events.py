@@ -26,6 +26,7 @@ from flowfabric.contracts.events import (
     TailEventsArgs,
     family_of,
 )
+from flowfabric.contracts.states import state_word
 from flowfabric.core.events import is_part_of_bulk
 from flowfabric.core.instants import shown_time
 from flowfabric.errors import StoreError
@@ -169,7 +170,10 @@ def _update_line(update: Update) -> str:
         case "note":
             parts = [f"{name}={_as_text(value)}" for name, value in content.items()]
         case _:
-            parts = [content["state"], content["failure_reason"] or content["cancellation_reason"]]
+            parts = [
+                state_word(content["state"]),
+                content["failure_reason"] or content["cancellation_reason"],
+            ]
     return printable(f"{update.name:<8}  {'  '.join(filter(None, parts))}")
 
 

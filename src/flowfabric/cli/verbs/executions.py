@@ -128,7 +128,7 @@ def operate(arguments: Namespace) -> int:
         if not ids:
             raise UsageError(
                 "--no-rollback takes ids or --key, not another filter, "
-                "because you will have to undo each execution's effects by hand."
+                "because you will have to undo each run's effects by hand."
             )
         fields["rollback"] = False
     if has_input:

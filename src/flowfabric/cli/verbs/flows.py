@@ -152,7 +152,7 @@ def _graph_lines(members: tuple[FlowMemberInfo, ...], upstreams: dict[str, list[
         after = "" if member.join is None else f"{names}: {shown_join(member.join)}"
         label = "  " * depth + _label(member)
         rows.append([label, member.execution_kind, plain(member.public_state), member.execution_id, after])
-    return table_lines(["MEMBER", "KIND", "STATE", "EXECUTION", "AFTER"], rows, flexible=4, width=None)
+    return table_lines(["MEMBER", "HANDLER", "STATE", "RUN", "AFTER"], rows, flexible=4, width=None)
 
 
 def _label(member: FlowMemberInfo) -> str:
@@ -177,7 +177,7 @@ async def _members(arguments: Namespace) -> int:
         ]
         for member in page.members
     ]
-    lines = table(["#", "EXECUTION", "NAME", "STATE", "KIND", "JOIN"], rows, flexible=5)
+    lines = table(["#", "RUN", "NAME", "STATE", "HANDLER", "JOIN"], rows, flexible=5)
     return print_page(arguments, page, lines, page.next_cursor)
 
 
@@ -189,7 +189,7 @@ async def _page(engine: AnyEngine, flow_id: Any, cursor: int | None, limit: int)
 
 
 def shown_join(join: EdgeGroupSnapshot | None) -> str:
-    """Describe a join's policy and progress, such as ``all of 3 (1 succeeded, pending)``."""
+    """Describe a join's policy and progress, such as ``all of 3 (1 completed, pending)``."""
     if join is None:
         return ""
     match join.policy:
@@ -199,7 +199,7 @@ def shown_join(join: EdgeGroupSnapshot | None) -> str:
             needs = f"{k} of {join.total_deps}"
         case _:
             needs = f"all of {join.total_deps}"
-    return f"{needs} ({join.satisfied_count} succeeded, {plain(join.group_state)})"
+    return f"{needs} ({join.satisfied_count} completed, {plain(join.group_state)})"
 
 
 async def _cancel(arguments: Namespace) -> int:

@@ -80,6 +80,6 @@ async def print_logs(arguments: Namespace) -> int:
 def _lines_of(record: LogRecord) -> list[str]:
     """Format a record. Its further lines are marked, so that a message cannot pose as another record."""
     first, has_more, rest = record.message.partition("\n")
-    where = f"attempt {record.attempt}" + ("" if record.step is None else f", step {record.step}")
+    where = f"attempt {record.attempt + 1}" + ("" if record.step is None else f", step {record.step}")
     head = f"{shown_time(record.at)} {record.level} {record.logger} [{where}] {first}"
     return [printable(head), *(marked_lines(rest) if has_more else ())]

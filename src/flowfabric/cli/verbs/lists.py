@@ -54,7 +54,7 @@ async def list_executions(arguments: Namespace) -> int:
         ]
         for entry in rows
     ]
-    lines = table(["EXECUTION", "STATE", "KIND", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"], cells)
+    lines = table(["RUN", "STATE", "HANDLER", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"], cells)
     return print_page(arguments, to_wire(page) | {"executions": documents}, lines, cursor)
 
 

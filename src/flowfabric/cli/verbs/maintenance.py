@@ -64,10 +64,10 @@ async def trim(arguments: Namespace) -> int:
     if kept_ms is None:
         kept_ms, failed_ms = configured_retention_ms()
     if kept_ms is None:
-        raise UsageError("FF_RETENTION is off. Pass --older-than to delete executions anyway.")
+        raise UsageError("FF_RETENTION is off. Pass --older-than to delete runs anyway.")
     command = TrimRetentionArgs(retention_ms=kept_ms, failed_retention_ms=failed_ms, limit=arguments.limit)
     trimmed = await execute(arguments, command, everywhere=True)
-    lines = field_lines((name, getattr(trimmed, name)) for name in ("executions", "flows", "events"))
+    lines = field_lines([("runs", trimmed.executions), ("flows", trimmed.flows), ("events", trimmed.events)])
     note = "There may be more to delete; run this command again." if trimmed.more else ""
     return print_result(arguments, trimmed, *lines, note=note)
 

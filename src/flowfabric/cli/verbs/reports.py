@@ -26,7 +26,7 @@ async def list_kinds(arguments: Namespace) -> int:
         rows.append([row.kind, *_cells(row)])
         if row.previous is not None and row.previous.completed + row.previous.failed:
             rows.append(["  previous", *_cells(row.previous)])
-    headers = ["KIND", "COMPLETED", "FAILED", "FAILURE RATE", "WAITING P50/P95", "RUNNING P50/P95"]
+    headers = ["HANDLER", "COMPLETED", "FAILED", "FAILURE RATE", "WAITING P50/P95", "RUNNING P50/P95"]
     previous = (
         "the previous period is not covered, because figures are kept for 31 days"
         if page.previous_since is None
@@ -64,5 +64,5 @@ async def show_costs(arguments: Namespace) -> int:
         for value, amounts in costs.items()
     ]
     lines = table(headers, rows, flexible=0) if costs else []
-    note = "" if costs else "the selected executions have no costs"
+    note = "" if costs else "the selected runs have no costs"
     return print_result(arguments, CostsPage(costs=costs), *lines, note=note)

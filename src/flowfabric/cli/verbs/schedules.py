@@ -76,7 +76,7 @@ async def _list(arguments: Namespace) -> None:
         for view in views
     ]
     lines = (
-        table(["NAME", "KIND", "WHEN", "NEXT", "MISSED", "SKIPPED", "OVERRIDES"], rows, flexible=1)
+        table(["NAME", "HANDLER", "WHEN", "NEXT", "MISSED", "SKIPPED", "OVERRIDES"], rows, flexible=1)
         if rows
         else []
     )
@@ -88,7 +88,7 @@ async def _show(arguments: Namespace) -> None:
     view = view_of(info, str)
     fields = [
         ("name", view.name + (" (declared in code)" if view.declared else "")),
-        ("kind", view.kind),
+        ("handler", view.kind),
         ("when", view.when),
         ("options", f"overlap {view.overlap}, catch up {view.catch_up}, jitter {view.jitter:g}s"),
         *override_fields(view.overrides),
@@ -110,7 +110,7 @@ async def _show(arguments: Namespace) -> None:
 
 async def _create(arguments: Namespace) -> None:
     if arguments.first is None:
-        raise UsageError("missing argument. Usage: schedule create NAME KIND [INPUT] --cron EXPRESSION.")
+        raise UsageError("missing argument. Usage: schedule create NAME HANDLER [INPUT] --cron EXPRESSION.")
     when = _when(arguments, arguments.cron)
     text = msgspec.Raw(json_payload(arguments.second or "null", "the input"))
     value = given_call(None, text) if arguments.arguments else given_json(text)

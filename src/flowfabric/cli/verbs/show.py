@@ -165,7 +165,7 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
     journal = tables.pop("journal", [])
     is_whole = 0 < len(journal) <= ROWS_SHOWN + 1
     work = [
-        *_section("failed children", table(["EXECUTION", "KIND", "WHY"], rows) if rows else []),
+        *_section("failed children", table(["RUN", "HANDLER", "WHY"], rows) if rows else []),
         *(
             _section("journal", journal)
             if is_whole
@@ -175,7 +175,7 @@ async def _summary(engine: AnyEngine, report: Report, now: int) -> list[str]:
     why = ["", *_why(report)]
     fields = [(name, value) for name, value in _fields(report, now) if name not in ONLY_WITH_ALL]
     # Where there are too many fields, those that say why the execution has ended stay.
-    fields.sort(key=lambda field: field[0] not in ("execution", "kind", "state", *OUTCOME_FIELDS))
+    fields.sort(key=lambda field: field[0] not in ("run", "handler", "state", *OUTCOME_FIELDS))
     room = LINES_MAX - len(why) - len(outcome) - len(work)
     lines = [shorten(line, SUMMARY_CHARS) for line in field_lines(fields)[:room]] + why
     title, traceback = _traceback(report)
@@ -203,7 +203,7 @@ def _traceback(report: Report) -> tuple[str, list[str]]:
         return "", []
     # An exception's message can imitate any part of a traceback, so every line is marked.
     lines = marked_lines(failed[-1].failure_traceback.rstrip("\n"))
-    return f"traceback of attempt {failed[-1].attempt_index}", lines
+    return f"traceback of attempt {failed[-1].attempt_index + 1}", lines
 
 
 async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> Report:
@@ -270,8 +270,8 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
     if view.rollback and view.rollback.outcome == "success":
         stage = "on_end functions done"
     return [
-        ("execution", info.execution_id),
-        ("kind", info.execution_kind),
+        ("run", info.execution_id),
+        ("handler", info.execution_kind),
         ("state", plain(vector.public_state)),
         ("key", view.idempotency_key),
         *(("running step", _running(step, now)) for step in view.running_steps),
@@ -318,7 +318,7 @@ def _tables(report: Report) -> dict[str, list[str]]:
     """Return the lines of each table that has rows, by title."""
     attempts = [
         [
-            str(attempt.attempt_index),
+            str(attempt.attempt_index + 1),
             attempt.attempt_type,
             plain(attempt.attempt_state),
             shown_time(attempt.started_at),
@@ -369,7 +369,8 @@ def _event_details(event: dict[str, Any]) -> str:
         return shown_details(event["data"])
     # In other events, the reason is a note or a failure's text.
     has_code = event["family"] == Family.LEASE or event["name"] == "suspended"
-    return plain_details(event["data"], codes=("old", "new", "reason") if has_code else ("old", "new"))
+    details = {"handler" if name == "kind" else name: value for name, value in event["data"].items()}
+    return plain_details(details, codes=("old", "new", "reason") if has_code else ("old", "new"))
 
 
 def _counted(amounts: dict[str, int]) -> str:

@@ -46,13 +46,13 @@ if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
 
 EFFECTS: Final = {
-    SignalEffect.RESUME_CONDITION_SATISFIED: "the execution resumes",
-    SignalEffect.APPENDED_TO_WAITPOINT: "recorded; the execution is waiting for more signals",
+    SignalEffect.RESUME_CONDITION_SATISFIED: "the run resumes",
+    SignalEffect.APPENDED_TO_WAITPOINT: "recorded; the run is waiting for more signals",
     SignalEffect.NO_OP: "recorded; it changed nothing",
-    SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION: "ignored: the execution is not waiting for this signal",
-    SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED: "ignored: the execution is waiting for a different signal",
+    SignalEffect.SIGNAL_IGNORED_NOT_IN_CONDITION: "ignored: the run is not waiting for this signal",
+    SignalEffect.SIGNAL_IGNORED_MATCHER_FAILED: "ignored: the run is waiting for a different signal",
     SignalEffect.APPENDED_TO_WAITPOINT_DUPLICATE: "this source has signalled before and counts only once",
-    SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: "kept until the execution waits for it",
+    SignalEffect.BUFFERED_FOR_PENDING_WAITPOINT: "kept until the run waits for it",
 }
 
 
@@ -199,11 +199,11 @@ async def find_waitpoint(
             name for entry in page.entries for name in entry.required_signal_names or [entry.waitpoint_key]
         }
         raise errors.WaitpointNotFound(
-            f"The execution is not waiting for the signal {signal_name!r}. "
+            f"The run is not waiting for the signal {signal_name!r}. "
             f"It waits for {', '.join(map(repr, sorted(names)))}. "
             "Use one of these names (with `approve` or `refuse`, pass it as --signal)."
             if names
-            else "The execution is not waiting for a signal or an approval. "
+            else "The run is not waiting for a signal or an approval. "
             "Run `flowfabric explain` to see its state.",
             execution_id=execution_id,
             signal_name=signal_name or "any",
@@ -258,7 +258,7 @@ async def list_approvals(arguments: Namespace) -> int:
         ]
         for approval in approvals
     ]
-    lines = table(["EXECUTION", "NAME", "APPROVED", "MISSING", "DEADLINE", "QUESTION"], rows)
+    lines = table(["RUN", "NAME", "APPROVED", "MISSING", "DEADLINE", "QUESTION"], rows)
     return print_each(arguments, exact_builtins(approvals), *lines)
 
 

@@ -72,7 +72,7 @@ async def _submit_one(arguments: Namespace, options: SubmitOptions) -> int:
                 print_note(f"submitted {outcome.execution_id}, waiting for it to end")
             return await _wait(engine, arguments, outcome.execution_id)
     if isinstance(outcome, ExecutionDuplicate) and not arguments.json:
-        print_note("this execution was submitted before; showing the existing id")
+        print_note("this run was submitted before; showing the existing id")
     return print_result(arguments, outcome, outcome.execution_id)
 
 
@@ -171,7 +171,7 @@ async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) ->
         lines = [shown_payload(view.result)]
         if view.public_state is not PublicState.COMPLETED:
             reasons = [("because", view.failure_reason), ("because", view.cancellation_reason)]
-            lines = field_lines([("execution", execution_id), ("ended", view.public_state), *reasons])
+            lines = field_lines([("run", execution_id), ("ended", view.public_state), *reasons])
             code = REFUSED
         print_result(arguments, run_to_wire(view), *lines)
     return code

@@ -284,7 +284,7 @@ def _blocker_detail(refusal: errors.FlowFabricError, label: str, subject_id: str
     if isinstance(refusal, errors.BudgetExceeded):
         return f"{named}: the hard limit of {refusal.details['dimension']} is reached"
     if isinstance(refusal, errors.ConcurrencyLimitExceeded):
-        return f"{named}: {refusal.details['concurrent_max']} are active"
+        return f"{named}: {refusal.details['concurrent_max']} are running"
     return f"{named}: {refusal.details['requests_max']} in one window"
 
 

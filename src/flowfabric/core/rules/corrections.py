@@ -166,7 +166,7 @@ def refuse_journal(
     lock = None if submission is None else submission.lock
     if is_corrected and has_compensations and execution.journal_format < FORMAT_4:
         cause = (
-            "An earlier release has registered the execution's compensations, so it cannot be checked that "
+            "An earlier release has registered the run's compensations, so it cannot be checked that "
             "the new input leaves their arguments as they were."
         )
     elif relied is None:
@@ -178,7 +178,7 @@ def refuse_journal(
         other = "and the new input needs no lock" if lock is None else f"not from {lock!r}"
         cause = f"The journal has results from the state of the lock {relied.name!r}, {other}."
     elif state_revision(work, execution.namespace, relied.name) != relied.revision:
-        cause = f"The state of the lock {relied.name!r} has changed since the execution read it."
+        cause = f"The state of the lock {relied.name!r} has changed since the run read it."
     else:
         return
     raise errors.ReplayNotAllowed(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.states import state_word
 from flowfabric.core.commands import BeginDeletionArgs, BeginFlowDeletionArgs, FreeKeyArgs
 from flowfabric.core.events import Event, Family
 from flowfabric.core.filters import digest
@@ -122,7 +123,8 @@ def not_ended(execution: Execution, role: str = "") -> errors.ExecutionNotTermin
     """Build the refusal of a deletion that an open execution prevents. ``role`` says how it is related."""
     named = f"{execution.execution_id}, {role}," if role else execution.execution_id
     return errors.ExecutionNotTerminal(
-        f"{named} is {public_state(execution)}. Wait for it to end or cancel it, and delete again.",
+        f"{named} is {state_word(public_state(execution))}. "
+        "Wait for it to end or cancel it, and delete again.",
         execution_id=execution.execution_id,
         lifecycle_phase=execution.phase,
     )

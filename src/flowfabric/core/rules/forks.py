@@ -119,7 +119,7 @@ def refuse_undone(original: Execution, entries: Iterable[JournalRecord], step: s
     if _is_undone(original, entries):
         raise errors.ReplayNotAllowed(
             f"The steps before {step!r} have been, or will be, undone by a rollback or by on_end. "
-            "Fork from an earlier step, or replay the execution.",
+            "Fork from an earlier step, or replay the run.",
             execution_id=original.execution_id,
         )
 
@@ -227,7 +227,7 @@ def _copy_mailbox(work: Work, original: Execution, fork: Execution, *, may_skip:
         if may_skip:
             return
         raise errors.ReplayNotAllowed(
-            f"The execution's {count} unread signals ({', '.join(unread_names(source))}) are too many or too "
+            f"The run's {count} unread signals ({', '.join(unread_names(source))}) are too many or too "
             "large to copy. Replay it with its journal, or pass trust_journal to fork without them.",
             execution_id=original.execution_id,
         )

@@ -79,7 +79,7 @@ def _require(work: Work, execution: Execution, original_ids: Iterable[str | None
     for original_id in filter(None, original_ids):
         if find_original(work, execution, original_id) is None:
             raise errors.ReplayNotAllowed(
-                f"The execution's journal needs the children or compensations of its original {original_id}, "
+                f"The run's journal needs the children or compensations of its original {original_id}, "
                 f"which has been deleted. {advice}",
                 execution_id=execution.execution_id,
             )

@@ -67,7 +67,7 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
         raise errors.ExecutionNotTerminal(execution_id=args.execution_id, lifecycle_phase=execution.phase)
     if args.generation not in (None, execution.replay_count):
         raise errors.ExecutionNotEligible(
-            "The execution has already been replayed. Check its latest outcome before replaying it again.",
+            "The run has already been replayed. Check its latest outcome before replaying it again.",
             execution_id=args.execution_id,
         )
     submission = None if args.input_payload is None else corrected_submission(work, execution, args)
@@ -128,7 +128,7 @@ def _continue(
     is_stuck = execution.rollback is not None and not execution.input_revision
     if is_stuck or (execution.version and not args.keep_journal):
         raise errors.ReplayNotAllowed(
-            "The execution has run before it was held back. Keep its journal to continue with the new input, "
+            "The run had started before it was held back. Keep its journal to continue with the new input, "
             "or cancel it first to start again.",
             execution_id=args.execution_id,
         )
@@ -150,7 +150,7 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
     if args.keep_journal and is_undone(execution):
         raise errors.ReplayNotAllowed(
-            "A rollback or on_end has undone the execution's recorded steps. Replay it without the journal.",
+            "A rollback or on_end has undone the run's recorded steps. Replay it without the journal.",
             execution_id=args.execution_id,
         )
 
@@ -161,13 +161,13 @@ def _refuse_unfinished_rollback(work: Work, execution: Execution, submission: Cr
         execution.input_revision and execution.journal_format >= FORMAT_4
     ):
         raise errors.ReplayNotAllowed(
-            "The execution's rollback is unfinished, and needs the input that its steps ran with. Replay it "
+            "The run's rollback is unfinished, and needs the input that its steps ran with. Replay it "
             "with its journal and its old input first.",
             execution_id=execution.execution_id,
         )
     if is_new_input(execution, submission) and has_compensating_children(work, execution):
         raise errors.ReplayNotAllowed(
-            "Children of the execution have compensations for the old input, and have not ended. Wait until "
+            "Children of the run have compensations for the old input, and have not ended. Wait until "
             "they have ended, or cancel them, and then correct the input.",
             execution_id=execution.execution_id,
         )

@@ -76,7 +76,7 @@ class CompletionWaiters:
                 await self._wake([topic.removeprefix(ENDED) for topic in topics])
             except errors.FlowFabricError as error:
                 self._fault_log.warn(
-                    log, "cannot check which executions have ended, waking all their waiters", error
+                    log, "cannot check which runs have ended, waking all their waiters", error
                 )
                 self._notifier.publish(topics)
             await asyncio.sleep(REST_S)

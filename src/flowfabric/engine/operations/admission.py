@@ -126,7 +126,7 @@ async def block_for_headroom(
         # Only log the error, because raising it would discard the claims that succeeded.
         engine.fault_log.warn(
             log,
-            "could not check whether the budgets and quotas of blocked executions have capacity again",
+            "could not check whether the budgets and quotas of blocked runs have capacity again",
             error,
         )
     return subjects

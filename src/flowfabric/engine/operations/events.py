@@ -67,11 +67,11 @@ class FeedOptions(TypedDict, total=False):
     By default, the feed returns only new events.
     """
     execution_id: str
-    """Include only the events of this execution."""
+    """Include only the events of this run."""
     flow_id: str
     """Include only the events of this flow and its members."""
     tag: tuple[str, str]
-    """Include only events whose execution had this tag at the time, such as ``("team.name", "media")``."""
+    """Include only events whose run had this tag at the time, such as ``("team.name", "media")``."""
 
 
 class EventSource(EntryPoint, Protocol):
@@ -161,7 +161,7 @@ class Subscribing:
     def subscribe_completion(
         self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[CompletionEvent]:
-        """Return a feed of executions' final outcomes; see ``subscribe``."""
+        """Return a feed of runs' final outcomes; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.COMPLETION}), **options), namespace)
 
     def subscribe_lease_history(
@@ -179,7 +179,7 @@ class Subscribing:
     def subscribe_instance_tags(
         self: EventSource, *, namespace: str | None = None, **options: Unpack[FeedOptions]
     ) -> Feed[TagEvent]:
-        """Return a feed of changes to executions' tags; see ``subscribe``."""
+        """Return a feed of changes to runs' tags; see ``subscribe``."""
         return Feed(self, TailEventsArgs(families=frozenset({Family.TAG}), **options), namespace)
 
 

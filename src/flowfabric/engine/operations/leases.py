@@ -189,7 +189,7 @@ async def _claim_new(engine: Context, args: ClaimBatchArgs, envelope: Envelope) 
     if faults:
         engine.fault_log.warn(
             log,
-            f"claiming stopped because of an error, after {len(claims)} executions had been claimed",
+            f"claiming stopped because of an error, after {len(claims)} runs had been claimed",
             faults[0],
         )
     return ClaimBatchResult(claims=tuple(claims))

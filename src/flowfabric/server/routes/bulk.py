@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """A bulk action and the filter that selects its executions."""
+    """A bulk action and the filter that selects its runs."""
 
     act: BulkAct
     filter: ExecutionFilter
@@ -47,7 +47,7 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
 
 @plain_route("POST", "/v1/bulk", "start_bulk", body=BulkDocument, statuses={200: BulkPreview, 202: BulkView})
 async def start_bulk(request: ApiRequest) -> Response:
-    """Replay, cancel, pause, unpause, waive or delete all matching executions, or preview the action."""
+    """Replay, cancel, pause, unpause, waive or delete all matching runs, or preview the action."""
     fields = msgspec.structs.asdict(convert_fields(BulkDocument, await request.json()))
     namespace, is_dry_run = request.own_namespace, fields.pop("dry_run")
     key = request.request_id

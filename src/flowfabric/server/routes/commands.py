@@ -182,7 +182,7 @@ async def execute_commands(request: ApiRequest) -> Response:
     query={"wait_ms": whole_number("how long to wait for work", 0, WAIT_MS_MAX)},
 )
 async def claim_work(request: ApiRequest) -> Response:
-    """Claim up to ``limit`` executions, optionally waiting until some are available."""
+    """Claim up to ``limit`` runs, optionally waiting until some are available."""
     form = _form_of(request)
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
     args = request.unpacked(await request.raw_body(), ClaimBatchArgs, form)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class DeclarationList(msgspec.Struct):
-    """A page of handler declarations, sorted by kind and then newest first."""
+    """A page of handler declarations, sorted by handler name and then newest first."""
 
     declarations: list[Declaration]
     next_cursor: str | None
@@ -31,9 +31,9 @@ class DeclarationList(msgspec.Struct):
     "list_declarations",
     returns=DeclarationList,
     query={
-        "kind": text("only the declarations of this kind"),
+        "kind": text("only the declarations of this handler"),
         "cursor": CURSOR,
-        "limit": whole_number("maximum number of kinds", 1, PAGE_ROWS_MAX),
+        "limit": whole_number("maximum number of handlers", 1, PAGE_ROWS_MAX),
     },
 )
 async def list_declarations(request: ApiRequest) -> Response:
@@ -50,6 +50,6 @@ async def list_declarations(request: ApiRequest) -> Response:
 
 @plain_route("GET", "/v1/openapi.json", "list_declarations", returns=dict[str, object])
 async def read_runs_openapi(request: ApiRequest) -> Response:
-    """Read the OpenAPI document of /v1/runs, with the types of the published kinds."""
+    """Read the OpenAPI document of /v1/runs, with the types of the published handlers."""
     declarations = await read_declarations(Sender(lambda: request.engine, request.own_namespace), None)
     return request.respond(runs_document(map(declaration_view, declarations)))

@@ -64,7 +64,7 @@ EXECUTION = "/v1/executions/{execution_id}"
     },
 )
 async def list_executions(request: ApiRequest) -> Response:
-    """List the ids of one partition's executions."""
+    """List the ids of one partition's runs."""
     cursor = request.query("cursor")
     try:
         after = None if cursor is None else parse_any_execution_id(cursor)
@@ -88,19 +88,19 @@ async def list_executions(request: ApiRequest) -> Response:
     body_bytes_max=EXECUTION_BODY_BYTES,
 )
 async def create_execution(request: ApiRequest) -> Response:
-    """Create an execution. Repeating the request returns Duplicate."""
+    """Create a run. Repeating the request returns Duplicate."""
     return await request.relay(created=ExecutionCreated)
 
 
 @route("GET", EXECUTION, "read_execution_info", statuses={200: ExecutionInfo})
 async def read_execution(request: ApiRequest) -> Response:
-    """Read one execution."""
+    """Read one run."""
     return request.respond(await _read(request, ReadExecutionInfoArgs, "execution"))
 
 
 @route("GET", f"{EXECUTION}/state", "read_execution_state", statuses={200: PublicState})
 async def read_state(request: ApiRequest) -> Response:
-    """Read an execution's public state."""
+    """Read a run's public state."""
     return request.respond(await _read(request, ReadExecutionStateArgs, "execution"))
 
 
@@ -111,7 +111,7 @@ async def read_state(request: ApiRequest) -> Response:
     statuses={200: list[PendingWaitpointInfo]},
 )
 async def list_pending_waitpoints(request: ApiRequest) -> Response:
-    """List an execution's pending waitpoints, without their tokens."""
+    """List a run's pending waitpoints, without their tokens."""
     page = await request.execute(ListPendingWaitpointsArgs(execution_id=request.path_id("execution_id")))
     return request.respond(page.entries)
 
@@ -136,14 +136,14 @@ async def read_waitpoint_token(request: ApiRequest) -> Response:
 
 @route("GET", f"{EXECUTION}/result", "get_execution_result", statuses={200: bytes})
 async def read_result(request: ApiRequest) -> Response:
-    """Read the raw result of a completed execution."""
+    """Read the raw result of a completed run."""
     result = await _read(request, GetExecutionResultArgs, "execution result")
     return Response(result, media_type="application/octet-stream")
 
 
 @route("POST", f"{EXECUTION}/cancel", "cancel_execution", body=CancelExecutionArgs)
 async def cancel_execution(request: ApiRequest) -> Response:
-    """Cancel an execution. A worker that holds the lease must include the lease's fencing token."""
+    """Cancel a run. A worker that holds the lease must include the lease's fencing token."""
     return await request.relay()
 
 
@@ -157,13 +157,13 @@ async def deliver_signal(request: ApiRequest) -> Response:
 
 @route("PUT", f"{EXECUTION}/priority", "change_priority", body=ChangePriorityArgs)
 async def change_priority(request: ApiRequest) -> Response:
-    """Change the priority of a waiting execution."""
+    """Change the priority of a waiting run."""
     return await request.relay()
 
 
 @route("POST", f"{EXECUTION}/replay", "replay_execution", statuses={200: ExecutionReplayed})
 async def replay_execution(request: ApiRequest) -> Response:
-    """Replay a finished execution."""
+    """Replay a run that has ended."""
     return request.respond(
         await request.execute(ReplayExecutionArgs(execution_id=request.path_id("execution_id")))
     )
@@ -171,7 +171,7 @@ async def replay_execution(request: ApiRequest) -> Response:
 
 @route("POST", f"{EXECUTION}/revoke-lease", "revoke_lease", statuses={200: RevokeLeaseResult})
 async def revoke_lease(request: ApiRequest) -> Response:
-    """Revoke the lease of the worker that is running an execution."""
+    """Revoke the lease of the worker that is running a run."""
     command = RevokeLeaseArgs(execution_id=request.path_id("execution_id"), reason="operator_revoke")
     return request.respond(await request.execute(command))
 
@@ -184,7 +184,7 @@ async def revoke_lease(request: ApiRequest) -> Response:
     statuses={200: dict[str, Any]},
 )
 async def issue_reclaim_grant(request: ApiRequest) -> Response:
-    """Request a grant to take over an execution from a lost worker."""
+    """Request a grant to take over a run from a lost worker."""
     body = await request.json()
     _require_grant_ttl(body)
     command = await request.command(IssueReclaimGrantArgs, execution_id=request.path_id("execution_id"))
@@ -199,7 +199,7 @@ async def issue_reclaim_grant(request: ApiRequest) -> Response:
     statuses={200: ClaimGrant, 204: None},
 )
 async def claim_for_worker(request: ApiRequest) -> Response:
-    """Request a claim grant for a lane's highest-priority execution that this worker can run."""
+    """Request a claim grant for a lane's highest-priority run that this worker can take."""
     worker_id = request.path("worker_id")
     length = len(worker_id.encode(errors="replace"))
     if not worker_id.isprintable() or any(map(str.isspace, worker_id)) or length > _WORKER_ID_BYTES:

@@ -35,7 +35,7 @@ async def create_flow(request: ApiRequest) -> Response:
 
 @route("POST", f"{FLOW}/members", "add_execution_to_flow", body=AddExecutionToFlowArgs, creates=True)
 async def add_member(request: ApiRequest) -> Response:
-    """Add an execution to a flow."""
+    """Add a run to a flow."""
     command = await request.command(AddExecutionToFlowArgs, flow_id=request.path_id("flow_id"))
     try:
         outcome = await request.execute(command)
@@ -69,7 +69,7 @@ async def stage_edge(request: ApiRequest) -> Response:
 
 @route("POST", f"{FLOW}/edges/apply", "apply_dependency_to_child", body=ApplyDependencyToChildArgs)
 async def apply_edge(request: ApiRequest) -> Response:
-    """Apply a staged edge to its downstream execution, which then depends on it."""
+    """Apply a staged edge to its downstream run, which then depends on it."""
     return await request.relay()
 
 

@@ -30,9 +30,9 @@ FAMILIES = Parameter(
 )
 LOG_QUERY = {
     "families": FAMILIES,
-    "execution_id": text("only events of this execution"),
+    "execution_id": text("only events of this run"),
     "flow_id": text("only events of this flow and its members"),
-    "tag": text("only events of executions that have this tag, as key=value"),
+    "tag": text("only events of runs that have this tag, as key=value"),
 }
 """The query parameters that filter the event log."""
 AFTER = text("where to resume, like Last-Event-ID: start, or the id of the last message received")
@@ -56,7 +56,7 @@ async def follow_events(request: ApiRequest) -> Response:
 
 @_stream("executions/{execution_id}", "tail_events", {"families": FAMILIES})
 async def follow_execution(request: ApiRequest) -> Response:
-    """Stream an execution's state, progress, notes, steps, events and frames until it ends."""
+    """Stream a run's state, progress, notes, steps, events and frames until it ends."""
     execution_id, families = request.path_id("execution_id"), families_of(request)
 
     def source_at(cursor: str | None) -> Source:

@@ -41,7 +41,7 @@ WAIT: Final = {"wait_ms": whole_number("how long to wait for the run to end", 0,
 
 
 class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """A run to submit: its kind, its input and the submission options."""
+    """A run to submit: its handler name, its input and the submission options."""
 
     kind: str
     input: msgspec.Raw = NO_VALUE
@@ -73,7 +73,7 @@ class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Submitted(msgspec.Struct, omit_defaults=True):
-    """The outcome of one submission in a batch: an execution id, or an HTTP status and an error."""
+    """The outcome of one submission in a batch: a run id, or an HTTP status and an error."""
 
     status: int
     execution_id: str = ""
@@ -88,7 +88,7 @@ class ManySubmitted(msgspec.Struct):
 
 
 class GraphAnswer(msgspec.Struct):
-    """A submitted or validated flow, with the execution id of each member by name."""
+    """A submitted or validated flow, with the run id of each member by name."""
 
     flow_id: str
     members: dict[str, str]

@@ -251,37 +251,37 @@ FILTER_QUERY: Final = {
 EXECUTION: Final = "/v1/view/executions/{execution_id}"
 FLOW: Final = "/v1/view/flows/{flow_id}"
 
-view("/v1/view/executions", ListExecutionSummariesArgs, "List executions, newest first.", with_input=True)
-view("/v1/view/counts", CountStatesArgs, "Count executions by state and lane, with the load of each lane.")
-view("/v1/view/versions", CountVersionsArgs, "Count unfinished executions by kind and version.")
+view("/v1/view/executions", ListExecutionSummariesArgs, "List runs, newest first.", with_input=True)
+view("/v1/view/counts", CountStatesArgs, "Count runs by state and lane, with the load of each lane.")
+view("/v1/view/versions", CountVersionsArgs, "Count unfinished runs by handler and version.")
 view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by reason, most frequent first.")
-view("/v1/view/tallies", ReadTalliesArgs, "Read how many executions completed and failed in each minute.")
-view("/v1/view/kinds", ListKindsArgs, "List kinds with their failure rates, waiting times and running times.")
-view("/v1/view/costs", SumCostsArgs, "Add up the costs of executions by the value of the tag named in by.")
-view(EXECUTION, DescribeExecutionArgs, "Read the current snapshot of an execution.")
-view(f"{EXECUTION}/explanation", ExplainExecutionArgs, "Explain why an execution is not running.")
-view(f"{EXECUTION}/input", ReadExecutionContextArgs, "Read the input and context of an execution.")
+view("/v1/view/tallies", ReadTalliesArgs, "Read how many runs completed and failed in each minute.")
 view(
-    f"{EXECUTION}/inputs", ReadParentResultsArgs, "Read the results of an execution's upstream flow members."
+    "/v1/view/kinds",
+    ListKindsArgs,
+    "List handlers with their failure rates, waiting times and running times.",
 )
-view(f"{EXECUTION}/attempts", ListAttemptsArgs, "List the attempts of an execution.")
+view("/v1/view/costs", SumCostsArgs, "Add up the costs of runs by the value of the tag named in by.")
+view(EXECUTION, DescribeExecutionArgs, "Read the current snapshot of a run.")
+view(f"{EXECUTION}/explanation", ExplainExecutionArgs, "Explain why a run is not running.")
+view(f"{EXECUTION}/input", ReadExecutionContextArgs, "Read the input and context of a run.")
+view(f"{EXECUTION}/inputs", ReadParentResultsArgs, "Read the results of a run's upstream flow members.")
+view(f"{EXECUTION}/attempts", ListAttemptsArgs, "List the attempts of a run.")
 view(
     f"{EXECUTION}/attempts/{{attempt_index}}/summary",
     ReadSummaryArgs,
     "Read the summary document of an attempt's stream.",
 )
-view(f"{EXECUTION}/signals", ListSignalsArgs, "List the signals that an execution has received.")
-view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List the pending waitpoints of an execution.")
-view(f"{EXECUTION}/journal", ReadJournalArgs, "Read the journal of an execution's current generation.")
-view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of an execution, oldest events first.")
-view(f"{EXECUTION}/children", ListChildrenArgs, "List the children of an execution, oldest first.")
-view(
-    f"{EXECUTION}/cost", ReadCostArgs, "Read the costs of an execution, of its steps and of its descendants."
-)
+view(f"{EXECUTION}/signals", ListSignalsArgs, "List the signals that a run has received.")
+view(f"{EXECUTION}/waitpoints", ListPendingWaitpointsArgs, "List the pending waitpoints of a run.")
+view(f"{EXECUTION}/journal", ReadJournalArgs, "Read the journal of a run's current generation.")
+view(f"{EXECUTION}/events", ListEventsArgs, "Read the history of a run, oldest events first.")
+view(f"{EXECUTION}/children", ListChildrenArgs, "List the children of a run, oldest first.")
+view(f"{EXECUTION}/cost", ReadCostArgs, "Read the costs of a run, of its steps and of its descendants.")
 view("/v1/view/budgets", ListBudgetsArgs, "List budgets with their spent and reserved amounts.")
 view("/v1/view/budgets/{budget_id}/top", ListTopSpendersArgs, "List the top spenders of a budget.")
 view("/v1/view/inbox", ListQuestionsArgs, "List open questions and approvals, earliest deadline first.")
-view("/v1/view/suspended", ListSuspendedArgs, "List suspended executions, earliest deadline first.")
+view("/v1/view/suspended", ListSuspendedArgs, "List suspended runs, earliest deadline first.")
 view("/v1/view/expired-leases", ListExpiredLeasesArgs, "List expired leases, oldest first.")
 view("/v1/view/flows", ListFlowsArgs, "List flows.")
 view("/v1/view/recent-flows", ListRecentFlowsArgs, "List flows, newest first.")

@@ -21,7 +21,7 @@ _TRY_AGAIN: Final = (
     "Nothing was changed. Check that the server is running and accepts writes, then try again."
 )
 _ERRORS_BY_CODE: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
-    "OOM": (errors.StoreFull, "The server's memory is full. Raise maxmemory or delete finished executions."),
+    "OOM": (errors.StoreFull, "The server's memory is full. Raise maxmemory or delete runs that have ended."),
     "MISCONF": (errors.StoreFull, "The server cannot write to its disk. Free up disk space, then try again."),
     "READONLY": (errors.StoreUnreachable, _TRY_AGAIN),
     "LOADING": (errors.StoreUnreachable, _TRY_AGAIN),

@@ -674,7 +674,7 @@ class JoinScenarios(StoreSuite):
             await bed.complete(claim)
         except errors.FlowFabricError as refusal:
             return refusal
-        raise AssertionError("a worker was allowed to complete a cancelled execution")
+        raise AssertionError("a worker was allowed to complete a cancelled run")
 
     async def test_an_upstream_that_another_join_waits_for_runs_on(self, bed: Bed) -> None:
         flow = await graph(bed, "abcd")

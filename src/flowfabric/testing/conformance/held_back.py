@@ -66,7 +66,7 @@ async def _listed(bed: Bed, **conditions: Any) -> list[str]:
 
 
 class HeldBackConformance(StoreSuite):
-    """Conformance tests for held-back executions."""
+    """Conformance tests for held-back runs."""
 
     async def test_a_held_back_execution_is_listed_until_it_is_claimed(self, bed: Bed) -> None:
         held = await _held(bed)

@@ -304,7 +304,7 @@ class LaneShares(StoreSuite):
                 theirs[number] for number in (7, 8, 57)
             ]
             assert await claim_some(bed, 2) == theirs[:2], (
-                "a worker that lists no kinds should claim executions of any kind, in order"
+                "a worker that lists no handlers should claim runs of any handler, in order"
             )
 
     async def test_work_that_names_its_kind_nowhere_is_looked_at_once(self, tmp_path: Path) -> None:

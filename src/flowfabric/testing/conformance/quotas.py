@@ -115,7 +115,7 @@ def grant_request() -> ClaimForWorkerArgs:
 
 
 class AdmissionConformance(StoreSuite):
-    """Conformance tests for quota policies, and for blocked and paused executions."""
+    """Conformance tests for quota policies, and for blocked and paused runs."""
 
     # Quota policies
 

@@ -28,7 +28,7 @@ async def blocked(bed: Bed, **fields: Any) -> str:
 
 
 class RouteBlockerConformance(StoreSuite):
-    """Conformance tests for executions blocked by ``block_route``."""
+    """Conformance tests for runs blocked by ``block_route``."""
 
     async def test_only_a_worker_that_can_run_the_work_unblocks_it(self, bed: Bed) -> None:
         execution_id = await blocked(bed)

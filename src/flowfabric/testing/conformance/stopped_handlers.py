@@ -33,7 +33,7 @@ def report(claim: ClaimedWork, *, has_stopped: bool) -> ReportStopArgs:
 
 
 class StoppingConformance(StoreSuite):
-    """Conformance tests for quota slots that remain occupied after the execution's lease has ended."""
+    """Conformance tests for quota slots that remain occupied after the run's lease has ended."""
 
     async def test_a_place_is_kept_for_as_long_as_its_worker_reports(self, bed: Bed) -> None:
         claim = await running(bed, slots=1)

@@ -44,7 +44,7 @@ async def waiter_of(bed: Bed, *executions: str, partition: int = 200, **fields: 
 
 
 class WaiterConformance(StoreSuite):
-    """Conformance tests for executions that wait for other executions."""
+    """Conformance tests for runs that wait for other runs."""
 
     async def test_an_end_wakes_its_waiters_in_all_partitions(
         self, bed: Bed, monkeypatch: pytest.MonkeyPatch

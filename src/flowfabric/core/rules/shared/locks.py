@@ -212,7 +212,7 @@ def refuse_second_state_change(execution: Execution, lock: str | None) -> None:
     held = execution.lock
     if held is not None and held.has_set_state and lock in (None, held.name):
         raise errors.ReplayNotAllowed(
-            f"The execution has completed and set the state of the lock {held.name!r}, and running it again "
+            f"The run has completed and set the state of the lock {held.name!r}, and running it again "
             "with its recorded steps would apply that change a second time. Pass trust_journal "
             "(--trust-journal) if it should.",
             execution_id=execution.execution_id,

@@ -39,7 +39,7 @@ def log_action(
     """
     subject = execution if execution is not None else flow
     event_namespace = namespace if subject is None else subject.namespace
-    assert event_namespace is not None, "expected an execution, a flow or a namespace for the log entry"
+    assert event_namespace is not None, "expected a run, a flow or a namespace for the log entry"
     # str() converts enum members to plain strings, because stores cannot encode enums.
     fields = {
         key: str(value) if isinstance(value, str) else value

@@ -560,7 +560,7 @@ def _check_signal_limits(execution: Execution, waitpoint: Waitpoint, incoming: I
     if kept >= kept_max:
         raise errors.SignalLimitExceeded(
             f"{kept} unread signals are already buffered, and the limit is {kept_max}. "
-            "Send the signal again after the execution has read some of them.",
+            "Send the signal again after the run has read some of them.",
             kept=kept,
             signal_maxlen=kept_max,
         )
