@@ -18,6 +18,7 @@ import flowfabric.contracts
 from flowfabric import errors
 from flowfabric.cli import render_cli_reference
 from flowfabric.contracts.base import Command
+from flowfabric.contracts.states import PublicState, state_word
 from flowfabric.core.registry import RULES, result_type_of
 from flowfabric.core.state import SITUATIONS, TRANSITIONS
 from flowfabric.engine.duties.table import DUTIES, Duty
@@ -163,26 +164,72 @@ def _outcomes(command: type[Command[Any]]) -> str:
 # States
 
 
+STATE_MEANINGS = {
+    PublicState.WAITING: "It needs a worker or its lock, is paused or held back, or its lane is paused "
+    "or disabled.",
+    PublicState.DELAYED: "It waits for a time: its start, the end of a sleep, or its next retry.",
+    PublicState.RATE_LIMITED: "It waits for room in a budget or a quota, or for its turn among its siblings "
+    "or its schedule's runs.",
+    PublicState.WAITING_CHILDREN: "It waits for its children, for upstream members of its flow, "
+    "or for another run.",
+    PublicState.ACTIVE: "A worker has claimed it. If that worker dies, the state stays until the run is "
+    "taken over.",
+    PublicState.SUSPENDED: "It waits for a signal, an approval or another answer.",
+    PublicState.RESUMABLE: "No run has this state: a run that can resume is waiting.",
+    PublicState.COMPLETED: "Its handler has returned a result.",
+    PublicState.FAILED: "It has ended with an error, and is not retried.",
+    PublicState.CANCELLED: "It was stopped, for example by an operator, its parent or its flow.",
+    PublicState.EXPIRED: "It has ended because its deadline or a timeout has passed.",
+    PublicState.SKIPPED: "The upstream members that it needs in its flow did not complete.",
+}
+
+
 def render_states() -> str:
-    """Return the page of legal situations and transitions, from the state table."""
+    """Return the page of public states, names in code, and legal situations with their transitions."""
+    renamed = [state for state in PublicState if state_word(state) != state]
     lines = [
         "# States",
         "",
-        "A run is always in exactly one *situation*: a legal combination of its state fields.",
+        "A run is always in one of these states.",
+        "In the last five it has *ended*, and in the others it is *unfinished*.",
+        "",
+        "| state | meaning | value in code |",
+        "| --- | --- | --- |",
+        *(f"| {state_word(state)} | {STATE_MEANINGS[state]} | `{state}` |" for state in PublicState),
+        "",
+        "A filter such as `flowfabric list --state running` takes the word or the value.",
+        "It also takes `open` for all unfinished runs, and `retrying` for those that are being retried.",
+        "`flowfabric explain` says what a run is waiting for.",
+        "",
+        "## Names in code",
+        "",
+        "Identifiers, flags, JSON, events, export columns, error codes and metrics use these names:",
+        "",
+        "| in text | in code | examples |",
+        "| --- | --- | --- |",
+        "| run | `execution` | `execution_id`, `ExecutionNotFound`, `--execution`, `ff_executions` |",
+        "| handler name | `kind` | `execution_kind`, `--kind`, `flowfabric kinds` |",
+        *(f"| {state_word(state)} | `{state}` | `PublicState.{state.name}` |" for state in renamed),
+        "| attempt 1 | the index `0` | `task.attempt`, `attempt_index`, `LogRecord.attempt`, `--attempt` |",
+        "",
+        "## Situations",
+        "",
+        "The engine derives a run's state from the fields of its `StateVector`.",
+        "A *situation* is a legal combination of these fields; only the low-level API needs them.",
         "",
         "| situation | phase | ownership | eligibility | attempt | outcome |",
         "| --- | --- | --- | --- | --- | --- |",
     ]
     for situation, legal in SITUATIONS.items():
         cells = (
-            situation,
-            legal.phase,
-            legal.ownership,
-            ", ".join(sorted(legal.eligibility)),
-            ", ".join(sorted(legal.attempt)),
-            legal.outcome,
+            [situation],
+            [legal.phase],
+            [legal.ownership],
+            legal.eligibility,
+            legal.attempt,
+            [legal.outcome],
         )
-        lines.append(f"| {' | '.join(f'{cell}' for cell in cells)} |")
+        lines.append(f"| {' | '.join(_as_code(sorted(cell)) for cell in cells)} |")
     lines += [
         "",
         "A single command can make these transitions:",
@@ -190,8 +237,12 @@ def render_states() -> str:
         "| from | to |",
         "| --- | --- |",
     ]
-    lines += [f"| {source} | {', '.join(targets) or 'none'} |" for source, targets in TRANSITIONS.items()]
+    lines += [f"| `{source}` | {_as_code(targets)} |" for source, targets in TRANSITIONS.items()]
     return "\n".join(lines)
+
+
+def _as_code(values: Iterable[str]) -> str:
+    return ", ".join(f"`{value}`" for value in values)
 
 
 # Errors, settings, duties

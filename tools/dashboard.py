@@ -90,7 +90,7 @@ PANELS = (
         "s",
         {"{{lane}}": _quantile(0.95, "ff_submit_to_complete_seconds", "lane")},
     ),
-    Panel("Errors by kind", "ops", {"{{kind}}": _rate("ff_error_total", "kind")}),
+    Panel("Errors by code", "ops", {"{{kind}}": _rate("ff_error_total", "kind")}),
     Panel("Lease renewals", "ops", {"{{outcome}}": _rate("ff_lease_renewal_total", "outcome")}),
     Panel(
         "Workers at capacity",
