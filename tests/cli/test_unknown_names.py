@@ -120,3 +120,9 @@ def test_a_mistyped_dimension_stays_unknown_after_its_limit_is_set(shell):
     for amount in (100, 200):
         shell.out("budget", "limit", "llm", "--hard", f"token={amount}", "--hard", "tokens=9")
         assert (shell.err.count("warning"), "Did you mean 'tokens'?" in shell.err) == (1, True)
+
+
+def test_a_schedule_of_an_unknown_handler_gets_the_warning_of_submit(shop):
+    for command in ("submit ordre", "schedule create s ordre --every 1w", "schedule change s --every 1d"):
+        shop.out(*command.split())
+        assert shop.err == "warning: no worker has declared the handler 'ordre'. Did you mean 'order'?\n"

@@ -2,6 +2,8 @@
 
 import pytest
 
+from flowfabric.contracts.workers import RegisterWorkerArgs
+
 YEARLY = {"name": "new year", "kind": "greet", "input": "ana", "cron": "0 0 1 1 *", "tz": "Asia/Tokyo"}
 PATH = "/v1/schedules/new%20year"
 
@@ -37,3 +39,29 @@ async def test_a_change_keeps_the_options_that_it_omits(client):
     await client.post(f"{PATH}/change", json={"cron": "@daily", "overlap": "skip"})
     timing = (await client.get(PATH)).json()["timing"]
     assert (timing["tz"], timing["overlap"], timing["catch_up"]) == ("Asia/Tokyo", "skip", "all")
+
+
+@pytest.mark.parametrize(
+    ("namespace", "kinds", "warning"),
+    [
+        ("default", {"greets"}, "no worker has declared the handler 'greet'. Did you mean 'greets'?"),
+        ("default", {"greet"}, None),
+        ("default", set(), None),
+        ("other", {"greets"}, None),
+    ],
+)
+async def test_an_unknown_handler_gets_a_warning(client, engine, namespace, kinds, warning):
+    await engine.execute(
+        RegisterWorkerArgs(
+            worker_id="w",
+            worker_instance_id="w-1",
+            namespace=namespace,
+            lanes=("default",),
+            kinds=frozenset(kinds),
+        )
+    )
+    created = await client.post("/v1/schedules", json=YEARLY)
+    changed = await client.post(f"{PATH}/change", json={"cron": "@daily"})
+    usual = (await client.post(f"{PATH}/pause", json={})).json()
+    assert (created.status_code, changed.status_code) == (201, 200)
+    assert created.json() == changed.json() == usual | ({"warning": warning} if warning else {})

@@ -8,10 +8,11 @@ may be allowed to send a change, but not to read the known names.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from flowfabric.cli.output import print_note
 from flowfabric.cli.session import pages
+from flowfabric.client.unknown_handlers import unknown_handler_warnings
 from flowfabric.contracts.declarations import HandlerDeclaration, ListDeclarationsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
@@ -19,7 +20,7 @@ from flowfabric.contracts.spending import ListBudgetsArgs
 from flowfabric.contracts.workers import ListWorkersArgs, WorkerInfo
 from flowfabric.errors import FlowFabricError
 from flowfabric.util.constants import DEFAULT_LANE
-from flowfabric.util.spelling import similar_names
+from flowfabric.util.spelling import unknown_name_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -29,16 +30,11 @@ if TYPE_CHECKING:
     from flowfabric.contracts.spending import BudgetSummary
     from flowfabric.engine.interface import AnyEngine
 
-NAMES_SHOWN: Final = 10
-
 
 def warn_of_unknown(names: Iterable[str], known: Collection[str], problem: str) -> None:
     """Print a warning for each name that is not known. ``problem`` is a clause that ends before the name."""
-    for name in sorted(set(names).difference(known)):
-        listed = ", ".join(map(repr, sorted(known)[:NAMES_SHOWN])) + ", ..." * (len(known) > NAMES_SHOWN)
-        similar = similar_names(name, known)
-        hint = f" Did you mean {similar[0]!r}?" if similar else f" Known: {listed}." * bool(known)
-        print_note(f"warning: {problem} {name!r}.{hint}")
+    for warning in unknown_name_warnings(names, known, problem):
+        print_note(f"warning: {warning}")
 
 
 def dimensions_of(budget: BudgetStatus | BudgetSummary) -> set[str]:
@@ -58,6 +54,12 @@ async def warn_of_unknown_lanes(engine: AnyEngine, namespace: str, lanes: Iterab
             warn_of_unknown(lanes, known | {DEFAULT_LANE}, "no run, handler or worker uses the lane")
 
 
+async def warn_of_unknown_handlers(engine: AnyEngine, namespace: str, names: Collection[str]) -> None:
+    """Warn about handler names that no worker has declared."""
+    for warning in await unknown_handler_warnings(engine.execute, namespace, names):
+        print_note(f"warning: {warning}")
+
+
 async def warn_of_submissions(
     engine: AnyEngine, namespace: str, submissions: Sequence[CreateExecutionArgs]
 ) -> None:
@@ -67,14 +69,8 @@ async def warn_of_submissions(
     kinds.update(policy.on_failure.kind for policy in policies if policy.on_failure is not None)
     if lanes := {one.lane_id for one in submissions} - {DEFAULT_LANE}:
         await warn_of_unknown_lanes(engine, namespace, lanes)
+    await warn_of_unknown_handlers(engine, namespace, kinds)
     with suppress(FlowFabricError):
-        if [kind for kind in kinds if not await _declarations(engine, namespace, kind)]:
-            workers = await _workers(engine)
-            known = {one.kind for one in await _declarations(engine, namespace)}
-            known.update(kind for worker in workers for kind in worker.kinds)
-            # Before the first worker every kind is unknown, and a worker that lists no kinds takes them all.
-            if known and all(worker.kinds for worker in workers):
-                warn_of_unknown(kinds, known, "no worker has declared the handler")
         if dimensions := {name for policy in policies for name in policy.limits or ()}:
             budgets = [
                 one async for page in pages(engine, ListBudgetsArgs(), "after") for one in page.budgets
@@ -113,10 +109,8 @@ async def warn_of_unmatched(engine: AnyEngine, namespace: str, selection: Execut
         await warn_of_unknown_lanes(engine, namespace, [selection.lane])
 
 
-async def _declarations(
-    engine: AnyEngine, namespace: str, kind: str | None = None
-) -> list[HandlerDeclaration]:
-    query = ListDeclarationsArgs(namespace=namespace, kind=kind)
+async def _declarations(engine: AnyEngine, namespace: str) -> list[HandlerDeclaration]:
+    query = ListDeclarationsArgs(namespace=namespace)
     return [info.declaration async for page in pages(engine, query) for info in page.declarations]
 
 

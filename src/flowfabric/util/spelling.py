@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
+
+NAMES_SHOWN: Final = 10
 
 
 def similar_names(name: str, known: Iterable[str], similarity_min: float = 0.6) -> list[str]:
@@ -13,6 +15,17 @@ def similar_names(name: str, known: Iterable[str], similarity_min: float = 0.6) 
     import difflib  # noqa: PLC0415 - only error messages need it
 
     return difflib.get_close_matches(name, known, 1, similarity_min)
+
+
+def unknown_name_warnings(names: Iterable[str], known: Collection[str], problem: str) -> list[str]:
+    """Return a warning for each name that is not known. ``problem`` is a clause that ends before the name."""
+    warnings = []
+    for name in sorted(set(names).difference(known)):
+        listed = ", ".join(map(repr, sorted(known)[:NAMES_SHOWN])) + ", ..." * (len(known) > NAMES_SHOWN)
+        similar = similar_names(name, known)
+        hint = f" Did you mean {similar[0]!r}?" if similar else f" Known: {listed}." * bool(known)
+        warnings.append(f"{problem} {name!r}.{hint}")
+    return warnings
 
 
 def is_one_letter_apart(first: str, second: str) -> bool:

@@ -20,7 +20,7 @@ from flowfabric.cli.output import (
     table,
 )
 from flowfabric.cli.session import execute, open_engine, run
-from flowfabric.cli.unknown_names import warn_of_submissions
+from flowfabric.cli.unknown_names import warn_of_submissions, warn_of_unknown_handlers
 from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.overrides import overridden_settings, override_fields, print_removed
 from flowfabric.cli.verbs.submissions import flag_options
@@ -145,6 +145,7 @@ async def _operate(arguments: Namespace) -> None:
                 current = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
                 when = _when(arguments, arguments.cron, current.timing)
                 await schedule.change(when, reason)
+                await warn_of_unknown_handlers(engine, namespace, [current.execution_kind])
                 changed = await engine.execute(DescribeScheduleArgs(namespace=namespace, name=name))
                 _report(arguments, f"runs {changed.timing} from now on", when=str(changed.timing))
             case "remove-overrides":

@@ -171,7 +171,7 @@ async def replay_execution(request: ApiRequest) -> Response:
 
 @route("POST", f"{EXECUTION}/revoke-lease", "revoke_lease", statuses={200: RevokeLeaseResult})
 async def revoke_lease(request: ApiRequest) -> Response:
-    """Revoke the lease of the worker that is running a run."""
+    """Revoke the lease of the worker that has claimed a run."""
     command = RevokeLeaseArgs(execution_id=request.path_id("execution_id"), reason="operator_revoke")
     return request.respond(await request.execute(command))
 

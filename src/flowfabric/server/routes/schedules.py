@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -11,6 +12,7 @@ from starlette.responses import Response
 from flowfabric.client.documents import NO_VALUE, given_call, given_json
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.schedules import schedule_creation
+from flowfabric.client.unknown_handlers import unknown_handler_warnings
 from flowfabric.contracts.budgets import AmountByDimension
 from flowfabric.contracts.ids import DurationMs, Name, Tags, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
@@ -32,6 +34,7 @@ from flowfabric.contracts.schedules import (
 )
 from flowfabric.core.registry import result_type_of
 from flowfabric.engine.layers import operation_name
+from flowfabric.errors import FlowFabricError
 from flowfabric.server.auth import Role
 from flowfabric.server.request import JSON
 from flowfabric.server.routes.budgets import OverrideRemoval
@@ -85,6 +88,15 @@ class ScheduleChange(TimingDocument):
     reason: Text = ""
 
 
+class ScheduleAnswer(ScheduleUpdated, tag="Updated"):
+    """A created or changed schedule. ``warning`` names a handler that no worker has declared, if any.
+
+    The routes declare ``ScheduleUpdated``, because generated clients depend on that schema's name.
+    """
+
+    warning: str = ""
+
+
 class ScheduleReason(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The reason for an action on a schedule, which is recorded in the operator log."""
 
@@ -123,7 +135,7 @@ async def list_schedules(request: ApiRequest) -> Response:
     body_bytes_max=EXECUTION_BODY_BYTES,
 )
 async def create_schedule(request: ApiRequest) -> Response:
-    """Create a schedule. Repeating the request changes nothing."""
+    """Create a schedule. Repeating the request changes nothing. An unknown handler adds a ``warning``."""
     document = await request.document(ScheduleDocument)
     creation = await schedule_creation(
         request.engine,
@@ -135,7 +147,8 @@ async def create_schedule(request: ApiRequest) -> Response:
         options=submit_options(document_values(document, "schedule")),
     )
     outcome = await request.execute(creation)
-    return request.respond(outcome, 201 if outcome.changed else 200)
+    answer = await _with_warning(request, outcome, {document.kind, document.on_failure or document.kind})
+    return request.respond(answer, 201 if outcome.changed else 200)
 
 
 @plain_route("GET", SCHEDULE, "describe_schedule", returns=ScheduleInfo)
@@ -160,6 +173,28 @@ async def delete_schedule(request: ApiRequest) -> Response:
     )
 
 
+@plain_route("POST", f"{SCHEDULE}/change", "change_schedule", body=ScheduleChange, returns=ScheduleUpdated)
+async def change_schedule(request: ApiRequest) -> Response:
+    """Change a schedule's timing from now on. An unknown handler adds a ``warning``."""
+    given = await request.document(dict[str, msgspec.Raw])
+    change = request.unpacked(msgspec.json.encode(given), ScheduleChange, JSON)
+    keep = tuple(option for option in TIMING_OPTIONS if option not in given)
+    key = _schedule_key(request)
+    outcome = await request.execute(
+        ChangeScheduleArgs(**key, timing=change.timing(), reason=change.reason, keep=keep)
+    )
+    handlers = set()
+    # The change is stored, so a failure to read the schedule must not fail the request.
+    with suppress(FlowFabricError):
+        handlers.add((await request.execute(DescribeScheduleArgs(**key))).execution_kind)
+    return request.respond(await _with_warning(request, outcome, handlers))
+
+
+async def _with_warning(request: ApiRequest, outcome: ScheduleUpdated, handlers: set[str]) -> ScheduleAnswer:
+    warnings = await unknown_handler_warnings(request.execute, request.own_namespace, handlers)
+    return ScheduleAnswer(**asdict(outcome), warning=" ".join(warnings))
+
+
 def _schedule_key(request: ApiRequest) -> dict[str, str]:
     return {"namespace": request.own_namespace, "name": request.path("name")}
 
@@ -168,13 +203,7 @@ def _register_action(name: str, kind: Any, body: type[Any], summary: str) -> Non
     """Register a POST route whose command is built from the schedule's name and the body's fields."""
 
     async def endpoint(request: ApiRequest) -> Response:
-        if body is ScheduleChange:
-            given = await request.document(dict[str, msgspec.Raw])
-            change = request.unpacked(msgspec.json.encode(given), ScheduleChange, JSON)
-            keep = tuple(option for option in TIMING_OPTIONS if option not in given)
-            fields = {"timing": change.timing(), "reason": change.reason, "keep": keep}
-        else:
-            fields = asdict(await request.document(body))
+        fields = asdict(await request.document(body))
         return request.respond(await request.execute(kind(**_schedule_key(request), **fields)))
 
     operation = operation_name(kind)
@@ -191,7 +220,6 @@ _register_action(
     BackfillDocument,
     "Run a schedule for a past period, one run at a time, skipping times that already ran.",
 )
-_register_action("change", ChangeScheduleArgs, ScheduleChange, "Change a schedule's timing from now on.")
 _register_action(
     "remove-overrides", RemoveScheduleOverridesArgs, OverrideRemoval, "Restore a schedule's declared timing."
 )
