@@ -216,7 +216,8 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
-        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`",
+        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`; "
+        "it does not apply to flows with an idempotency key, or to their members",
     ),
     Setting(
         name="waitpoint_hmac_secret",

@@ -97,6 +97,7 @@ def test_a_url_that_names_no_store_is_a_wrong_command_line(shell: Shell, url: st
 
 
 def test_a_value_that_the_engine_refuses_ends_with_code_1(shell: Shell) -> None:
+    shell.out("migrate")
     assert shell.run("submit", "greet", "1", "--tag", "a\tb=x")[0] == 1
     assert shell.err.startswith("error: tags")
     assert shell.err.endswith("[invalid_tag_key]\n")

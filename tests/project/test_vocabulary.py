@@ -9,10 +9,16 @@ from tests.project.tree import ROOT
 
 OLD_WORD = re.compile(r"(?<![-/.`])(?<!durable )\bexecutions?\b(?![/`=]|\.\w)", re.IGNORECASE)
 """The word by itself: not in a flag, a path, code or "durable execution"."""
-SQL = re.compile(r"\b(SELECT|INSERT|UPDATE|CREATE|WHERE)\b")
+SQL = re.compile(r"\b(SELECT|INSERT|UPDATE|CREATE|WHERE|JOIN)\b")
 FIXED = {
     "one row for an execution",  # the name of a migration, which stores have recorded
     "execution result",  # part of a 404 response that existing clients know
+    # These become an error's ``rule``.
+    "the id of an execution",
+    "the id of an execution, such as run.execution_id",
+    "an execution id of the form {fp:7}:<uuid>",
+    "absent: a schedule submits many executions",
+    "seconds or a timedelta: a schedule submits many executions",
 }
 
 

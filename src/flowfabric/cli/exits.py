@@ -56,7 +56,9 @@ def needing_extra(extra: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as missing:
-        raise UsageError(f"{missing.name} is not installed. Install flowfabric[{extra}].") from missing
+        from flowfabric.util.extras import install_advice
+
+        raise UsageError(f"{missing.name} is not installed. {install_advice(extra)}") from missing
 
 
 def run_guarded(run_verb: Callable[[], int]) -> int:

@@ -28,7 +28,7 @@ ENVIRONMENT: Final = {
     "FF_NAMESPACE": "namespace to work in; --namespace overrides it",
     "FF_RETENTION": "how long workers and `retention` keep ended runs, such as 7d, or off "
     f"(default: {constants.DEFAULT_RETENTION_DAYS}d)",
-    "FF_FAILED_RETENTION": "how long to keep failed and expired runs "
+    "FF_FAILED_RETENTION": "how long to keep failed and expired runs, except in flows with a key "
     f"(default: FF_RETENTION if set, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d)",
     "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
     "and `keys rotate` install (default: random)",
@@ -210,7 +210,7 @@ def _reading_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "export", summary, "exports:export", writes=False)
     text = (
         "spreadsheet (CSV with ISO times and a byte-order mark, for Excel or LibreOffice), "
-        "csv (for programs) or jsonl (one JSON object per line); written to standard output"
+        "csv or jsonl (one JSON object per line, for programs); written to standard output"
     )
     verb.add("--format FORMAT", text, choices=("jsonl", "csv", "spreadsheet"), default="jsonl", shown="jsonl")
     _filter_options(verb, failure_formerly="--reason")
@@ -238,7 +238,7 @@ def _reading_verbs(verbs: Any) -> None:
     either.add_argument(
         "--attempt",
         type=values.whole,
-        metavar="INDEX",
+        metavar="N",
         help="only the frames of the attempt with this index; attempt 1 has the index 0",
     )
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
@@ -260,10 +260,13 @@ def _operating_verbs(verbs: Any) -> None:
     _note(verb, "note to record with the cancellation", default="cancelled by an operator")
     verb.add("--no-rollback", "cancel immediately, without running compensations")
 
-    verb = _verb(verbs, "replay", "start ended runs again", "executions:operate", writes=True)
+    summary = "start ended runs again; every step runs again, unless you pass --keep-journal"
+    verb = _verb(verbs, "replay", summary, "executions:operate", writes=True)
     _ids_or_filter(verb, failure_formerly="--reason")
     verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
-    verb.add("--keep-journal", "reuse the recorded results of steps instead of running the steps again")
+    verb.add(
+        "--keep-journal", "keep the recorded results, so that only the failed and the remaining work runs"
+    )
     text = (
         "the complete corrected input, not only the changed fields, for one run (ID or --key) "
         f"that has ended or is held back for its input; `show` prints the stored one: {_JSON}"

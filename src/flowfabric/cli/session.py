@@ -7,14 +7,16 @@ import getpass
 import logging
 import signal
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
 from flowfabric.cli.exits import INTERRUPTED, OK, invalid_as_usage
+from flowfabric.cli.output import print_note, printable
 from flowfabric.client.connect import server_engine
 from flowfabric.engine.engine import Engine
-from flowfabric.stores.urls import is_server, require_store, store_for
+from flowfabric.stores.urls import is_server, missing_file, require_store, store_for
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -73,19 +75,29 @@ async def open_engine(
         StoreError: the store is unusable, or the server is unreachable.
     """
     namespace = None if everywhere else arguments.namespace
+    new_file = None
     with invalid_as_usage():
         if is_server(arguments.url):
             engine = server_engine(arguments.url, None, namespace=namespace, layers=layers)
         else:
-            if not create:
+            if create:
+                new_file = missing_file(arguments.url)
+            else:
                 require_store(arguments.url)
             store = store_for(arguments.url, upgrade=arguments.writes)
             engine = Engine(store, namespace=namespace, actor=user_name(), layers=layers)
     await engine.start()
     try:
+        note_new_store(new_file)
         yield engine
     finally:
         await engine.stop()
+
+
+def note_new_store(file: str | None) -> None:
+    """Name the SQLite file that a subcommand has created, if any: its user may be in the wrong folder."""
+    if file is not None:
+        print_note(printable(f"created a new SQLite store at {Path(file).absolute()}"))
 
 
 async def execute(arguments: Namespace, command: Command[T], **options: Any) -> T:

@@ -39,6 +39,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
 from flowfabric.util.addresses import split_url
+from flowfabric.util.extras import install_advice
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -185,12 +186,17 @@ def require_store(url: str) -> None:
         InvalidInput: the URL is not a valid store URL.
         StoreUnreachable: the file does not exist.
     """
-    path = _file_path(url)
-    if path is not None and not Path(path).exists():
+    if (path := missing_file(url)) is not None:
         raise StoreUnreachable(
             f"there is no file {path}. Check the URL and the working directory, or submit work to create "
             "the file."
         )
+
+
+def missing_file(url: str) -> str | None:
+    """Return the path of a URL's SQLite file if that file does not exist, and otherwise None."""
+    path = _file_path(url)
+    return None if path is None or Path(path).exists() else path
 
 
 async def store_exists(url: str) -> bool:
@@ -326,9 +332,7 @@ def _postgres_store(url: str, *, upgrade: bool) -> Store:
         from flowfabric.stores.postgres import PostgresStore
         from flowfabric.stores.postgres.parameters import PARAMETERS
     except ModuleNotFoundError as missing:
-        raise StoreUnusable(
-            f"{missing.name} is not installed. Install flowfabric[postgres] to use PostgreSQL."
-        ) from missing
+        raise StoreUnusable(f"{missing.name} is not installed. {install_advice('postgres')}") from missing
     parts = _server_url(url)
     options = _options(url, parts.query, POSTGRES_OPTIONS, [*PARAMETERS, *_PRISMA_OPTIONS])
     if "pgbouncer" in options:
@@ -364,9 +368,7 @@ def _valkey_store(url: str, *, upgrade: bool) -> Store:
     try:
         from flowfabric.stores.valkey import Settings, ValkeyStore
     except ModuleNotFoundError as missing:
-        raise StoreUnusable(
-            f"{missing.name} is not installed. Install flowfabric[valkey] to use Valkey."
-        ) from missing
+        raise StoreUnusable(f"{missing.name} is not installed. {install_advice('valkey')}") from missing
     parts = _server_url(url)
     has_sentinels = parts.scheme.endswith("+sentinel")
     known = sorted(VALKEY_OPTIONS + SENTINEL_OPTIONS) if has_sentinels else VALKEY_OPTIONS

@@ -94,7 +94,7 @@ def test_metrics_without_their_library_name_the_extra_to_install(
     monkeypatch.delitem(sys.modules, "flowfabric.observability.metrics", raising=False)
     monkeypatch.setenv("FF_METRICS", "on")
     assert main(["server", "--url", "memory://"]) == 2
-    assert "flowfabric[metrics]" in capsys.readouterr().err
+    assert "the metrics extra with `pip install 'prometheus-client" in capsys.readouterr().err
     assert begun == []
 
 

@@ -47,7 +47,12 @@ from flowfabric.contracts.bulk import (
 )
 from flowfabric.contracts.counts import CountExecutionsArgs
 from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs, ExecutionsDeleted
-from flowfabric.contracts.executions import CancelExecutionArgs, ExecutionCancelled, ReplayExecutionArgs
+from flowfabric.contracts.executions import (
+    CancelExecutionArgs,
+    ExecutionCancelled,
+    ExecutionReplayed,
+    ReplayExecutionArgs,
+)
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs
@@ -242,7 +247,16 @@ async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> i
             code = print_refusal(arguments, result, execution_id)
         else:
             print_result(arguments, result, _result_line(execution_id, result))
+    is_replayed = any(isinstance(result, ExecutionReplayed) for result in results)
+    if is_replayed and not arguments.json:
+        print_note(_replay_effect(arguments))
     return code
+
+
+def _replay_effect(arguments: Namespace) -> str:
+    if arguments.keep_journal or arguments.trust_journal:
+        return "Recorded results are kept: only the failed and the remaining work will run."
+    return "Every step will run again, including the recorded ones, because --keep-journal is not set."
 
 
 def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
@@ -259,6 +273,8 @@ def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
     )
     summary += f" Filter: {shown_filter(request.filter)}, in the namespace {arguments.namespace}."
     summary = printable(summary + _meaning_of_reason(arguments))
+    if count and request.act is BulkAct.REPLAY:
+        summary += f" {_replay_effect(arguments)}"
     if arguments.yes or not count:
         print_note(summary)
     elif not is_confirmed(summary, question):

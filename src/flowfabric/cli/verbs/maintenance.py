@@ -17,9 +17,16 @@ from flowfabric.cli.output import (
     print_result,
     table,
 )
-from flowfabric.cli.session import execute, open_engine
+from flowfabric.cli.session import execute, note_new_store, open_engine
 from flowfabric.contracts.retention import TrimRetentionArgs
-from flowfabric.stores.urls import apply_migrations, back_up_store, is_server, pending_migrations, store_for
+from flowfabric.stores.urls import (
+    apply_migrations,
+    back_up_store,
+    is_server,
+    missing_file,
+    pending_migrations,
+    store_for,
+)
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -87,7 +94,9 @@ def configured_retention_ms() -> tuple[int | None, int]:
 def migrate(arguments: Namespace) -> int:
     """Run ``flowfabric migrate``."""
     with invalid_as_usage():
+        new_file = missing_file(arguments.url)
         migrations = pending_migrations(arguments.url) if arguments.check else apply_migrations(arguments.url)
+    note_new_store(new_file)
     status = "pending" if arguments.check else "applied"
     lines = [f"{status}: {name}" for name in migrations] or ["the schema is up to date"]
     print_result(arguments, {status: list(migrations)}, *lines)

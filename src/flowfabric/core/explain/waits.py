@@ -179,7 +179,7 @@ def explain_upstreams(facts: Facts) -> Reason:
     named = facts.runs(upstreams) or "its dependencies"
     return Reason(
         WaitingReason.UPSTREAMS_OPEN,
-        f"Waiting for {which}{named} to succeed. The run is skipped if that becomes impossible.",
+        f"Waiting for {which}{named} to complete. The run is skipped if that becomes impossible.",
         f"Look at {'those runs' if upstreams[1:] else 'that run'}, or cancel the flow.",
         {
             "flow_id": facts.execution.flow_id,
