@@ -73,20 +73,20 @@ log = logging.getLogger("flowfabric")
 
 
 class FlowFabric(HandlerRegistry):
-    """An application: a set of handlers, and the store that holds their executions.
+    """An application: a set of handlers, and the store that holds their runs.
 
     Args:
         url: the URL of a store, such as ``sqlite:///work.db``, or of a server, such as
             ``https://flows.example``. Defaults to ``FF_URL``, or else to the file ``flowfabric.db`` in the
             current folder.
-        namespace: the namespace (tenant) in which this app submits and claims executions. Defaults to
+        namespace: the namespace (tenant) in which this app submits and claims runs. Defaults to
             ``FF_NAMESPACE``, or else to ``default``.
-        reclaim_grace: how long to wait after a lease expires before another worker may reclaim the
-            execution, in seconds or as a timedelta. Ignored, with a warning, if the URL points to a server.
-        retention: how long to keep finished executions and flows, and the event log, in seconds or as a
-            timedelta; ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or
-            ``off``), or else to one day.
-        failed_retention: how long to keep failed and expired executions and flows. Defaults to
+        reclaim_grace: how long to wait after a lease expires before another worker may reclaim the run, in
+            seconds or as a timedelta. Ignored, with a warning, if the URL points to a server.
+        retention: how long to keep ended runs and flows, and the event log, in seconds or as a timedelta;
+            ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or ``off``), or
+            else to one day.
+        failed_retention: how long to keep failed and expired runs and flows. Defaults to
             ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days.
         layers: middleware around the engine, innermost first; see ``flowfabric.engine.layers``.
         token: the API token, used when the URL points to a server. Defaults to ``FF_TOKEN``.
@@ -328,14 +328,14 @@ class FlowFabric(HandlerRegistry):
         *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit one execution, and return its ``Run``.
+        """Submit one run, and return its ``Run``.
 
         In a handler that takes a ``Task``, the call is journalled, so a re-run does not submit again.
 
         Args:
-            handler: a registered handler, a call from ``handler.bind(...)``, or the name of an execution
-                kind. For a kind that this app has no handler for, the input schema and options come from
-                the declaration that workers published.
+            handler: a registered handler, a call from ``handler.bind(...)``, or a handler name. For a handler
+                that this app does not have, the input schema and options come from the declaration that
+                workers published.
             input: the handler's input: any JSON-serialisable value, or bytes.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
             **options: see ``SubmitOptions``.
@@ -380,16 +380,16 @@ class FlowFabric(HandlerRegistry):
     async def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit one execution per input or bound call, all of the same kind; see ``submit``.
+        """Submit one run per input or bound call, all for the same handler; see ``submit``.
 
-        If the call fails, repeating it on this app within 15 minutes submits only the missing executions.
-        With an ``idempotency_key``, any process can repeat it safely: the inputs get the keys ``key/0``,
-        ``key/1`` and so on.
+        If the call fails, repeating it on this app within 15 minutes submits only the missing runs. With an
+        ``idempotency_key``, any process can repeat it safely: the inputs get the keys ``key/0``, ``key/1``
+        and so on.
 
         Raises:
             FlowFabricError: the first error. Its ``runs`` attribute lists the runs that were stored, and
                 ``unconfirmed`` lists the indexes of the other inputs.
-            TypeError: ``execution_id`` was given. Several executions cannot share one id.
+            TypeError: ``execution_id`` was given. Several runs cannot share one id.
         """
         require_options_for_many(options)
         _, engine = self.engine, self._engine_of_runs
@@ -440,10 +440,10 @@ class FlowFabric(HandlerRegistry):
     def within(self, connection: PlainConnection) -> SyncTransaction: ...
 
     def within(self, connection: AsyncConnection | PlainConnection) -> Transaction | SyncTransaction:
-        """Submit executions and send signals inside your own transaction on the store's database.
+        """Submit runs and send signals inside your own transaction on the store's database.
 
-        If the transaction commits, the execution exists and workers are notified. If it rolls back, nothing
-        has happened. FlowFabric neither commits nor closes the connection. The app need not be started.
+        If the transaction commits, the run exists and workers are notified. If it rolls back, nothing has
+        happened. FlowFabric neither commits nor closes the connection. The app need not be started.
 
         Args:
             connection: a connection with an open transaction: asyncpg or psycopg for PostgreSQL, sqlite3 or
@@ -480,10 +480,10 @@ class FlowFabric(HandlerRegistry):
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
-        """Return a handle to the execution with the given id or idempotency key, submitted by any process.
+        """Return a handle to the run with the given id or idempotency key, submitted by any process.
 
-        A key is looked up when the handle is first used. Until an execution has been submitted with that key,
-        the handle's methods raise ``ExecutionNotFound``.
+        A key is looked up when the handle is first used. Until a run has been submitted with that key, the
+        handle's methods raise ``ExecutionNotFound``.
 
         Raises:
             TypeError: both ``execution_id`` and ``idempotency_key`` were given, or neither.
@@ -516,7 +516,7 @@ class FlowFabric(HandlerRegistry):
     async def state(self, lock: str, state_type: Any = Any) -> Any:
         """Return the state of a lock, or None if it has none. This needs no worker and does not wait.
 
-        The state includes the write of every execution that has completed.
+        The state includes the write of every run that has completed.
 
         Raises:
             Undecodable: the state does not fit ``state_type``.
@@ -535,10 +535,11 @@ class FlowFabric(HandlerRegistry):
         return open_approvals(partial(send, sender, ("approvals",)), of)
 
     async def declarations(self, kind: str | None = None) -> list[Declaration]:
-        """List the published handler declarations, ordered by kind and then newest first.
+        """List the published handler declarations, ordered by handler name and then newest first.
 
         Args:
-            kind: list only this kind's declarations. The list is empty if no worker has published the kind.
+            kind: list only the declarations with this handler name. The list is empty if no worker has
+                published one.
         """
         _ = self.engine
         sender, read = Sender(self._engine_of_runs, self.namespace), partial(read_declarations, kind=kind)
@@ -546,10 +547,11 @@ class FlowFabric(HandlerRegistry):
         return list(map(declaration_view, declarations))
 
     async def kinds(self, since: datetime | timedelta | float = timedelta(hours=24)) -> KindList:
-        """List the execution kinds with their failure rates, waiting times and running times.
+        """List the handlers with their failure rates, waiting times and running times.
 
-        The result is a list of ``flowfabric.contracts.KindSummary``, most frequent kind first. Its attributes
-        ``since``, ``until`` and ``previous_since`` give the periods that are covered, in milliseconds.
+        The result is a list of ``flowfabric.contracts.KindSummary``, most frequent handler first. Its
+        attributes ``since``, ``until`` and ``previous_since`` give the periods that are covered, in
+        milliseconds.
 
         Args:
             since: the start of the period, as a datetime, or as a time span before now in seconds or as a
@@ -578,7 +580,7 @@ class FlowFabric(HandlerRegistry):
         """Select the runs that match all the given filters, to iterate over them or to act on them.
 
         Args:
-            kind: the execution kind, which is the handler's name.
+            kind: the handler name.
             state: a public state such as ``failed``, or ``open`` for all unfinished runs, or ``retrying``.
             reason: a case-insensitive substring of the reason for the run's failure, retry or cancellation.
             tags: tags that the run must have, with these values.
@@ -625,8 +627,8 @@ class FlowFabric(HandlerRegistry):
             hard: the limits, by dimension, that usage reports may not exceed.
             soft: the limits, by dimension, above which usage is still accepted but flagged as a breach.
             on_hard_limit: the response to a report that would exceed a hard limit. ``deny`` rejects the
-                report; ``pause`` also blocks the budget's executions until the budget has room again;
-                ``cancel`` cancels those executions.
+                report; ``pause`` also blocks the budget's runs until the budget has room again; ``cancel``
+                cancels those runs.
             reset_every: the interval at which usage is reset to zero, in seconds or as a timedelta.
             options: ``enforcement_mode`` (``strict`` or ``advisory``), ``on_soft_limit`` (``warn`` or
                 ``ignore``) and ``scope`` (an informational pair of a type and an id).
@@ -666,7 +668,7 @@ class FlowFabric(HandlerRegistry):
             name: the policy's name, which is unique in the namespace.
             per: the length of the rate limit's sliding window, in seconds or as a timedelta.
             max_requests: the maximum number of claims per window; 0 for no limit.
-            max_concurrent: the maximum number of executions running at once; 0 for no limit.
+            max_concurrent: the maximum number of concurrent runs; 0 for no limit.
 
         Raises:
             QuotaPolicyConflict: outside ``on_start``, a policy with this name has different declared limits.
@@ -740,13 +742,13 @@ class FlowFabric(HandlerRegistry):
         input: Any = None,  # noqa: A002 - the natural name for users
         **options: Unpack[SubmitOptions],
     ) -> Schedule:
-        """Create a schedule that submits executions at recurring times, unless the schedule already exists.
+        """Create a schedule that submits runs at recurring times, unless the schedule already exists.
 
         Args:
             name: the schedule's name, which is unique in the namespace.
             when: the times at which to submit, as a ``Cron`` or an ``Every``.
-            handler: a registered handler, a bound call, or the name of a kind that a worker handles.
-            input: the input of each scheduled execution.
+            handler: a registered handler, a bound call, or the name of a worker's handler.
+            input: the input of each scheduled run.
             **options: the options of ``submit``, except ``execution_id``, ``idempotency_key`` and
                 ``deadline``.
 
@@ -779,25 +781,25 @@ class FlowFabric(HandlerRegistry):
         return Schedules(self._engine_of_runs, self._submissions)
 
     async def pause_lane(self, lane: str, *, reason: str = "") -> None:
-        """Stop workers from claiming executions from a lane.
+        """Stop workers from claiming runs from a lane.
 
-        Running executions continue, and submissions are accepted.
+        Running handlers continue, and submissions are accepted.
         """
         await self._set_lane_state(lane, LaneState.PAUSED, reason)
 
     async def drain_lane(self, lane: str, *, reason: str = "") -> None:
-        """Reject new submissions to a lane with ``LaneClosed``, but let workers finish its executions."""
+        """Reject new submissions to a lane with ``LaneClosed``, but let workers finish its runs."""
         await self._set_lane_state(lane, LaneState.DRAINING, reason)
 
     async def disable_lane(self, lane: str, *, reason: str = "") -> None:
-        """Reject new submissions to a lane, and stop workers from claiming executions from it.
+        """Reject new submissions to a lane, and stop workers from claiming runs from it.
 
-        Running executions continue.
+        Running handlers continue.
         """
         await self._set_lane_state(lane, LaneState.DISABLED, reason)
 
     async def resume_lane(self, lane: str, *, reason: str = "") -> None:
-        """Reopen a lane, so that it accepts submissions and workers claim executions from it again."""
+        """Reopen a lane, so that it accepts submissions and workers claim runs from it again."""
         await self._set_lane_state(lane, LaneState.ACTIVE, reason)
 
     async def _set_lane_state(self, lane: str, state: LaneState, reason: str) -> None:

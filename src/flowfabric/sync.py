@@ -311,7 +311,7 @@ class FlowFabric(HandlerRegistry):
         return FlowRun(self._portal, self._app.flow_run(flow_id))
 
     def within(self, connection: PlainConnection) -> SyncTransaction:
-        """Submit executions and send signals inside your own transaction on the store's database.
+        """Submit runs and send signals inside your own transaction on the store's database.
 
         The transaction returns async runs. Use ``ff.run(run.execution_id)`` to get a synchronous ``Run``.
 
@@ -337,7 +337,7 @@ class FlowFabric(HandlerRegistry):
     def run(
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
-        """Return a handle to the execution with the given id or idempotency key, submitted by any process."""
+        """Return a handle to the run with the given id or idempotency key, submitted by any process."""
         self._start_on_first_use()
         return Run(
             self._portal,

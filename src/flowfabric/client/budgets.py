@@ -78,7 +78,7 @@ class Budget:
         )
 
     async def report(self, amounts: Amounts, *, key: str | None = None) -> ReportUsageResult:
-        """Report usage that belongs to no execution. Handlers use ``task.report_usage`` instead.
+        """Report usage that belongs to no run. Handlers use ``task.report_usage`` instead.
 
         Args:
             amounts: the usage to add, by dimension.
@@ -93,7 +93,7 @@ class Budget:
         return await send(self._sender, ("budget.report", self.name), report)
 
     async def release(self, execution_id: str) -> dict[str, int]:
-        """Subtract an execution's usage in the current period from the budget, and return the amounts."""
+        """Subtract a run's usage in the current period from the budget, and return the amounts."""
         release = ReleaseBudgetArgs(budget_id=self.budget_id, execution_id=execution_id)
         released = await send(self._sender, ("budget.release", self.name, execution_id), release)
         return released.released if isinstance(released, SpendReleased) else {}
@@ -204,7 +204,7 @@ class Quota:
         return f"<Quota {self.name!r} in {self._namespace!r}>"
 
     async def limits(self) -> QuotaPolicyLimits:
-        """Return the policy's current limits, its overrides, and the number of active executions.
+        """Return the policy's current limits, its overrides, and the number of runs that hold a slot.
 
         Raises:
             QuotaPolicyNotFound: the policy does not exist.
@@ -226,12 +226,12 @@ class Quota:
     ) -> None:
         """Override the given limits of the policy, for all its quota keys.
 
-        Running executions are not stopped.
+        Running handlers are not stopped.
 
         Args:
             per: the length of the rate limit's sliding window, in seconds or as a timedelta.
             max_requests: the maximum number of claims per window; 0 for no limit.
-            max_concurrent: the maximum number of executions running at once; 0 for no limit.
+            max_concurrent: the maximum number of concurrent runs; 0 for no limit.
             reason: the reason to record in the operator log.
 
         Raises:
@@ -266,7 +266,7 @@ class Quota:
         return (await self._engine.execute(command, namespace=self._namespace)).removed
 
     async def busiest_keys(self, limit: int = 10) -> tuple[QuotaKeyUsage, ...]:
-        """Return the busiest quota keys, each with its numbers of running and waiting executions."""
+        """Return the busiest quota keys, each with its numbers of running and waiting runs."""
         query = ListQuotaKeysArgs(quota_policy_id=self.quota_policy_id, limit=limit)
         return (await self._engine.execute(query, namespace=self._namespace)).keys
 

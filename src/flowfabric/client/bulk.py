@@ -46,7 +46,7 @@ class Runs:
         engine: a function that returns the current engine.
         namespace: the namespace to search.
         wanted: the filter that runs must match.
-        run_of: a function that creates a ``Run`` from a kind and an execution id.
+        run_of: a function that creates a ``Run`` from a handler name and a run id.
     """
 
     def __init__(

@@ -48,7 +48,7 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     If the last such worker is killed, the value stays True until another worker detects that it is gone.
     """
     is_current: bool
-    """Whether submissions that name this kind take their lane, priority and policy from this declaration."""
+    """Whether submissions by name take their lane, priority and policy from this declaration."""
 
 
 async def read_declarations(sender: Sender, kind: str | None) -> list[DeclarationInfo]:

@@ -41,7 +41,7 @@ class JoinDocument(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
-    """A member in a flow document, with its kind, input and dependencies."""
+    """A member in a flow document, with its handler name, input and dependencies."""
 
     kind: str
     input: msgspec.Raw = NO_VALUE

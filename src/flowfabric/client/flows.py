@@ -92,7 +92,7 @@ FAILURES_SHOWN: Final = 3
 
 
 class Member(Generic[R]):
-    """One execution in a flow that is being built, as returned by ``Flow.add``.
+    """One run in a flow that is being built, as returned by ``Flow.add``.
 
     Attributes:
         name: the member's unique name in its flow. Downstream members find its result under this key in
@@ -213,7 +213,7 @@ def _snapshot(value: Any) -> Any:
 
 
 class Flow:
-    """A flow that is being built: a graph of executions with dependencies between them.
+    """A flow that is being built: a graph of runs with dependencies between them.
 
     Attributes:
         kind: a descriptive label for the flow, shown when flows are listed.
@@ -295,12 +295,12 @@ class Flow:
         """Add a member to the flow, and return it.
 
         Args:
-            handler: a registered handler, a bound call, or the name of a kind that a worker handles.
+            handler: a registered handler, a bound call, or the name of a worker's handler.
             input: the handler's input: any JSON-serialisable value, or bytes. It is copied at once.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
             after: the members that must succeed first. ``task.inputs()`` returns their results.
-            name: the member's name in this flow. Defaults to its kind, with a number appended if another
-                member already has that name.
+            name: the member's name in this flow. Defaults to its handler name, with a number appended if
+                another member already has that name.
             **options: see ``SubmitOptions``. ``idempotency_key`` and ``execution_id`` are not allowed.
 
         Raises:
@@ -387,7 +387,7 @@ class Flow:
         *,
         flow_id: str | None = None,
     ) -> tuple[SubmitFlowArgs, dict[str, str]]:
-        """Return the command that submits this flow, and the members' execution ids by name.
+        """Return the command that submits this flow, and the members' run ids by name.
 
         Raises:
             InvalidInput: the flow has no members, or too many members or edges.
@@ -669,8 +669,8 @@ class FlowRun:
         """Wait for the flow to end, and return the results of its final members, keyed by name.
 
         A member is final if no other member depends on it. A member that was cancelled because its join no
-        longer needed it is omitted. A handle from ``ff.flow_run`` returns plain JSON values, and uses the
-        execution id for a member that has no name of its own.
+        longer needed it is omitted. A handle from ``ff.flow_run`` returns plain JSON values, and uses the run
+        id for a member that has no name of its own.
 
         Args:
             timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not

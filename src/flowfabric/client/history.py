@@ -21,8 +21,7 @@ class Step:
         name: the name that the handler gave.
         branch: the path of the branches and steps that contain the step, or an empty string.
         started_at: the start of the step's last try, in milliseconds since 1970.
-        duration_ms: the duration of that try. Like ``started_at``, it is None if an earlier release has
-            recorded the step without it.
+        duration_ms: the duration of that try. Like ``started_at``, it is None if it was not recorded.
     """
 
     def __init__(self, recorded: RecordedStep) -> None:

@@ -6,7 +6,7 @@ from flowfabric.contracts.tallies import KindsPage, KindSummary
 
 
 class KindList(list[KindSummary]):
-    """A list of kinds and their statistics, with the periods that they cover; see ``KindsPage``."""
+    """A list of handlers and their statistics, with the periods that they cover; see ``KindsPage``."""
 
     def __init__(self, page: KindsPage) -> None:
         super().__init__(page.kinds)

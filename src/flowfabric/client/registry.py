@@ -33,11 +33,11 @@ class HandlerOptions(TypedDict, total=False):
     """The keyword arguments of ``@ff.handler(...)``."""
 
     name: str | None
-    """The execution kind. Defaults to the function's name."""
+    """The handler name. Defaults to the function's name."""
     lane: str
-    """The lane in which the handler's executions wait for a worker. Defaults to ``"default"``."""
+    """The lane in which the handler's runs wait for a worker. Defaults to ``"default"``."""
     priority: int
-    """The priority, from 0 (the default) to 9000. Executions with a higher priority are claimed first."""
+    """The priority, from 0 (the default) to 9000. Runs with a higher priority are claimed first."""
     retries: int | None
     """How many times a failed attempt is retried; ``retries=3`` allows 4 attempts."""
     backoff: Backoff | timedelta | float | None
@@ -52,21 +52,21 @@ class HandlerOptions(TypedDict, total=False):
     timeout: timedelta | float | None
     """The maximum total time, in seconds or as a timedelta, for which one attempt may hold its lease."""
     deadline: timedelta | float | None
-    """The maximum time, in seconds or as a timedelta, from submission to the end of the execution."""
+    """The maximum time, in seconds or as a timedelta, from submission to the end of the run."""
     capabilities: Iterable[str]
     """The capabilities that a worker must have to run the handler."""
     signals: Mapping[str, Any] | Iterable[str] | None
     """The names of the signals that the handler accepts, optionally mapped to their payload types.
 
-    As soon as an execution is submitted, signals whose payload has the wrong type are rejected. Signals with
-    an unlisted name are also rejected, unless the execution is waiting for that name.
+    As soon as a run is submitted, signals whose payload has the wrong type are rejected. Signals with an
+    unlisted name are also rejected, unless the run is waiting for that name.
     """
     budgets: Iterable[str]
-    """The names of the handler's budgets. An execution runs only if none of them is exhausted."""
+    """The names of the handler's budgets. A run is claimed only if none of them is exhausted."""
     limits: Mapping[str, int] | None
-    """The usage limits, by dimension, that apply to each execution together with its children."""
+    """The usage limits, by dimension, that apply to each run together with its children."""
     quota: str | None
-    """The name of the quota policy that limits the rate and concurrency of the handler's executions."""
+    """The name of the quota policy that limits the rate and concurrency of the handler's runs."""
     quota_key: Callable[..., str | int | UUID | None] | None
     """A function that returns the quota key, such as a customer id, from the handler's arguments.
 
@@ -75,15 +75,15 @@ class HandlerOptions(TypedDict, total=False):
     lock: str | Callable[..., str | int | UUID | None] | None
     """The name of a lock, or a function that returns it from the handler's arguments.
 
-    Executions with the same lock run one at a time, in order, and share ``task.state``.
+    Runs with the same lock hold it one at a time, in order, and share ``task.state``.
     """
     overlap: OverlapOption | None
-    """The policy for a submission that finds an open run with the same lock and kind.
+    """The policy for a submission that finds an unfinished run with the same lock and handler.
 
     It is ``"queue"`` (the default), ``"skip"``, ``"cancel"``, a ``Debounce`` or a ``Batch``.
     """
     on_failure: Handler[..., Any] | str | None
-    """A handler, or its kind, that gets a ``Failure`` whenever an execution ends without success."""
+    """A handler, or its name, that gets a ``Failure`` whenever a run ends without success."""
     max_frames: int | None
     """How many of an attempt's most recent stream frames to keep: 10,000 by default, or 0 for all.
 
@@ -92,11 +92,11 @@ class HandlerOptions(TypedDict, total=False):
     version: int | None
     """The handler's version, which you increase when you change its steps.
 
-    ``task.version`` is the version with which an execution started. If an execution's journal does not match
-    the handler's code, the execution waits, without failing, for a worker whose code does match.
+    ``task.version`` is the version with which a run started. If a run's journal does not match the handler's
+    code, the run waits, without failing, for a worker whose code does match.
     """
     schedule: Cron | Every | None
-    """A schedule on which to submit executions. It takes effect once a worker with this handler starts."""
+    """A schedule on which to submit runs. It takes effect once a worker with this handler starts."""
     process: bool
     """Whether to run the handler in the worker's process pool.
 
@@ -158,7 +158,7 @@ class HandlerRegistry(Registering, Carrier):
     """An app's registered handlers.
 
     Attributes:
-        handlers: the registered handlers, keyed by execution kind.
+        handlers: the registered handlers, keyed by name.
     """
 
     def __init__(self, handlers: dict[str, Handler[..., Any]] | None = None) -> None:
@@ -177,7 +177,7 @@ class HandlerRegistry(Registering, Carrier):
     def handler(
         self, function: Callable[..., Any] | None = None, /, **options: Unpack[HandlerOptions]
     ) -> Any:
-        """Register a function as the handler of an execution kind.
+        """Register a function as a handler.
 
         Use it as a decorator, either bare (``@ff.handler``) or with options (``@ff.handler(retries=3)``).
 

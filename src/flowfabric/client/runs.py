@@ -84,22 +84,22 @@ The check is needed because an execution that is cancelled before it starts neve
 
 
 class Run(Generic[T]):
-    """A handle to one execution.
+    """A handle to one run.
 
     In a handler that takes a ``Task``, outside steps, every call except ``follow`` and ``stream`` is
     journalled: the call is made once, and re-runs of the handler get the same value or error.
 
     Args:
         engine: a function that returns the current engine; it is called on every use.
-        execution_id: the execution's id, or None to look it up by ``idempotency_key`` on first use.
-        namespace: the execution's namespace.
-        result_type: the type to decode the execution's result into.
-        duplicate: whether the submission found an existing execution instead of creating a new execution.
-        idempotency_key: the key that the execution was submitted with.
-        handlers: the app's handlers by kind, which encode a replaced input.
+        execution_id: the run's id, or None to look it up by ``idempotency_key`` on first use.
+        namespace: the run's namespace.
+        result_type: the type to decode the run's result into.
+        duplicate: whether the submission found an existing run instead of creating a new run.
+        idempotency_key: the key that the run was submitted with.
+        handlers: the app's handlers by name, which encode a replaced input.
 
     Attributes:
-        duplicate: whether the submission found an existing execution instead of creating a new execution.
+        duplicate: whether the submission found an existing run instead of creating a new run.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Run(Generic[T]):
 
     @property
     def execution_id(self) -> str:
-        """The execution's id.
+        """The run's id.
 
         If the run was obtained by its idempotency key, the id is available only after one of the run's
         methods, such as ``view``, has been called.
@@ -168,16 +168,16 @@ class Run(Generic[T]):
             return await self.view()
 
     async def view(self) -> RunView:
-        """Return a snapshot of the execution's current state.
+        """Return a snapshot of the run's current state.
 
         Raises:
-            ExecutionNotFound: the execution does not exist.
+            ExecutionNotFound: the run does not exist.
         """
         execution_id = await self._id()
         return await send(self._sender, ("run.view", execution_id), ReadRunArgs(execution_id=execution_id))
 
     async def state(self) -> PublicState:
-        """Return the execution's current state, such as ``completed`` or ``failed``."""
+        """Return the run's current state, such as ``completed`` or ``failed``."""
         execution_id = await self._id()
 
         async def read(sender: Sender) -> PublicState:
@@ -186,15 +186,15 @@ class Run(Generic[T]):
         return await journalled(self._sender, ("run.state", execution_id), read, PublicState)
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
-        """Wait for the execution to end, and return the handler's result.
+        """Wait for the run to end, and return the handler's result.
 
         Args:
             timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not
-                cancel the execution.
+                cancel the run.
 
         Raises:
-            TimeoutError: the timeout expired before the execution ended.
-            RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
+            TimeoutError: the timeout expired before the run ended.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: the run ended without completing.
         """
         if (calls := handler_calls()) is None:
             async with result_timeout(timeout, self._subject):
@@ -210,7 +210,7 @@ class Run(Generic[T]):
         return f"The run {self._execution_id}" if self._execution_id else "The run"
 
     async def wait(self) -> RunView:
-        """Wait for the execution to end, successfully or not, and return a snapshot of its final state.
+        """Wait for the run to end, successfully or not, and return a snapshot of its final state.
 
         If a handler calls this method, the handler does not occupy a worker slot while it waits.
         """
@@ -241,10 +241,10 @@ class Run(Generic[T]):
         return Awaited(f"the run {execution_id}", look, RunView, self._wait_here)
 
     def result_of(self, view: RunView) -> T:
-        """Return the handler's result from the view of an execution that has ended.
+        """Return the handler's result from the view of a run that has ended.
 
         Raises:
-            RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: the run ended without completing.
         """
         result: T = result_of(view, self._result_type)
         if (calls := handler_calls()) is not None:
@@ -252,15 +252,15 @@ class Run(Generic[T]):
         return result
 
     async def cancel(self, reason: str = "cancelled by its submitter", *, rollback: bool = True) -> None:
-        """Cancel the execution. A running handler is stopped when its worker next renews the lease.
+        """Cancel the run. A running handler is stopped when its worker next renews the lease.
 
         Args:
             reason: the reason to record with the cancellation.
-            rollback: whether to run the compensations registered with ``on_rollback`` before the execution
-                ends. If False, the execution ends immediately, even in the middle of a rollback.
+            rollback: whether to call the compensations registered with ``on_rollback`` before the run ends.
+                If False, the run ends immediately, even in the middle of a rollback.
 
         Raises:
-            ExecutionNotActive: the execution has already ended with another outcome.
+            ExecutionNotActive: the run has already ended with another outcome.
         """
         cancel = CancelExecutionArgs(execution_id=await self._id(), reason=reason, rollback=rollback)
         await send(self._sender, ("run.cancel", cancel.execution_id), cancel)
@@ -275,13 +275,13 @@ class Run(Generic[T]):
         quota_key: str | None = None,
         trust_journal: bool = False,
     ) -> None:
-        """Run a finished execution again, with the same id, idempotency key and parent.
+        """Replay a run that has ended, with the same id, idempotency key and parent.
 
         Args:
             keep_journal: whether recorded steps return their stored results instead of running again.
-            limits: new usage limits, by dimension. The execution's earlier usage still counts against them.
-            input: an input, or a bound call of the handler, that replaces the stored input. With an input, an
-                execution that is held back because of its input can be replayed too.
+            limits: new usage limits, by dimension. The run's earlier usage still counts against them.
+            input: an input, or a bound call of the handler, that replaces the stored input. With an input, a
+                run that is held back because of its input can be replayed too.
             lock: the lock for the new input, as for a submission. It is needed if the submitter computed the
                 old one; an empty name leaves the choice to the handler.
             quota_key: the quota key for the new input. By default the handler computes it, or the old one
@@ -290,8 +290,8 @@ class Run(Generic[T]):
                 state has changed.
 
         Raises:
-            ExecutionNotTerminal: the execution has not ended.
-            MaxReplaysExhausted: the execution has been replayed as often as its policy allows.
+            ExecutionNotTerminal: the run has not ended.
+            MaxReplaysExhausted: the run has been replayed as often as its policy allows.
             InvalidInput: the handler's published declaration does not accept the input.
             ReplayNotAllowed: the journal cannot be kept, or the new input needs ``lock``.
         """
@@ -331,12 +331,12 @@ class Run(Generic[T]):
         quota_key: str | None = None,
         trust_journal: bool = False,
     ) -> Run[T]:
-        """Submit a copy of this execution that continues from a step. This execution is not changed.
+        """Submit a copy of this run that continues from a step. This run is not changed.
 
         Args:
             step: the name of the first step to run again. The copy reuses the journal entries recorded before
                 the end of that step's first use.
-            input: the copy's input, or a bound call of its handler. Defaults to this execution's input.
+            input: the copy's input, or a bound call of its handler. Defaults to this run's input.
             lock: the lock for the new input, as for a submission. It is needed if the submitter computed the
                 old one; an empty name leaves the choice to the handler.
             quota_key: the quota key for the new input. By default the handler computes it, or the old one
@@ -345,7 +345,7 @@ class Run(Generic[T]):
                 state has changed.
 
         Raises:
-            InvalidInput: the execution has no such step; the message lists its steps.
+            InvalidInput: the run has no such step; the message lists its steps.
             ReplayNotAllowed: a rollback has undone the steps before ``step``, they rely on another state of
                 the lock, or the new input needs ``lock``.
         """
@@ -426,7 +426,7 @@ class Run(Generic[T]):
         source_identity: str = "",
         idempotency_key: str | None = None,
     ) -> DeliverSignalResult:
-        """Send a signal to the execution, whether or not its handler is already waiting for it.
+        """Send a signal to the run, whether or not its handler is already waiting for it.
 
         The signal goes to a wait for this name, or else to a wait for any signal. If there is no such wait
         yet, the signal is buffered: the n-th wait for a name receives the n-th signal with that name.
@@ -435,16 +435,16 @@ class Run(Generic[T]):
             name: the name of the signal that the handler waits for.
             payload: any JSON-serialisable value, or bytes.
             source_identity: the sender's name, which is recorded with the signal.
-            idempotency_key: a key that deduplicates the signal for as long as the execution is kept. A second
-                call with the same key returns ``SignalDuplicate``.
+            idempotency_key: a key that deduplicates the signal for as long as the run is kept. A second call
+                with the same key returns ``SignalDuplicate``.
 
         Raises:
-            ExecutionNotFound: the execution does not exist, or does not exist yet.
-            ExecutionNotActive: the execution has ended.
+            ExecutionNotFound: the run does not exist, or does not exist yet.
+            ExecutionNotActive: the run has ended.
             IdempotencyConflict: the key was already used for a different signal.
             InvalidInput: the payload has the wrong type, the handler does not declare this name, or several
                 waitpoints accept any signal. In the last case, use a waitpoint's key as the name.
-            SignalLimitExceeded: the execution has received or buffered too many signals.
+            SignalLimitExceeded: the run has received or buffered too many signals.
         """
         return await self._signal(name, payload, source_identity, idempotency_key, "")
 
@@ -494,7 +494,7 @@ class Run(Generic[T]):
 
         Raises:
             RequestDeclined: the handler has called ``task.decline``, or could not read the payload.
-            RequestUnanswered: the execution has ended without replying.
+            RequestUnanswered: the run has ended without replying.
             TimeoutError: no reply has come in time. The handler still gets the signal.
             ExecutionNotFound, IdempotencyConflict, InvalidInput, SignalLimitExceeded: as for ``signal``.
         """
@@ -584,7 +584,7 @@ class Run(Generic[T]):
         The link is a secret, because anyone who has it can answer. See ``Task.waitpoint_link``.
 
         Raises:
-            WaitpointNotFound: the execution is not waiting for this signal.
+            WaitpointNotFound: the run is not waiting for this signal.
             InvalidInput: several waitpoints accept the signal, or the server's public URL is not configured.
         """
         execution_id = await self._id()
@@ -624,10 +624,10 @@ class Run(Generic[T]):
     async def wait_for_note(
         self, name: str, *, note_type: Any = Any, timeout: timedelta | float | None = None
     ) -> Any:
-        """Wait until the execution has the note with this name, and return its value as ``note_type``.
+        """Wait until the run has the note with this name, and return its value as ``note_type``.
 
         Raises:
-            RequestUnanswered: the execution has ended without the note.
+            RequestUnanswered: the run has ended without the note.
             TimeoutError: the note was not set in time.
         """
         value = AwaitedValue(execution_id=await self._id(), note=name)
@@ -698,7 +698,7 @@ class Run(Generic[T]):
         return Updates(self._engine_now, self._namespace, self._current_id, after)
 
     async def stream(self, attempt: int | None = None) -> AsyncIterator[StreamFrame]:
-        """Yield the execution's stream frames as they are written, until the stream is closed.
+        """Yield the run's stream frames as they are written, until the stream is closed.
 
         Args:
             attempt: the index of the attempt to follow. By default, all attempts are followed in order.

@@ -116,7 +116,7 @@ class Schedule:
     async def pause(self, reason: str = "") -> None:
         """Stop submitting runs until ``resume`` is called.
 
-        The schedule stays paused across deployments. Runs that are queued behind an earlier run are skipped.
+        The schedule stays paused across deployments. Runs that are waiting for an earlier run are skipped.
         """
         await self._execute(PauseScheduleArgs(**self._named, reason=reason))
 

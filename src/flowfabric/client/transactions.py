@@ -87,7 +87,7 @@ class TransactionCore:
         return [self._submissions.run(self._engine, handler, outcome) for outcome in outcomes]
 
     async def submit_one(self, target: Target[Any] | str, value: Any, options: SubmitOptions) -> Run[Any]:
-        """Submit one execution."""
+        """Submit one run."""
         handler, value = unbound(target, value)
         [run] = await self.submit(handler, [value], options)
         return run
@@ -109,7 +109,7 @@ class TransactionCore:
         source_identity: str,
         idempotency_key: str | None,
     ) -> DeliverSignalResult:
-        """Send a named signal to an execution."""
+        """Send a named signal to a run."""
         async with self._inline.act():
             return await send_signal(
                 self._inline,
@@ -169,10 +169,10 @@ class Transaction:
         *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit one execution, which exists once the transaction has committed.
+        """Submit one run, which exists once the transaction has committed.
 
         Args:
-            handler: a registered handler, a bound call, or the name of a kind that a worker handles.
+            handler: a registered handler, a bound call, or the name of a worker's handler.
             input: the handler's input: any JSON-serialisable value, or bytes.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
             **options: see ``SubmitOptions``.
@@ -211,10 +211,10 @@ class Transaction:
     async def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit one execution per input, atomically; see ``submit``.
+        """Submit one run per input, atomically; see ``submit``.
 
         Raises:
-            TypeError: ``execution_id`` was given, which can only name a single execution.
+            TypeError: ``execution_id`` was given, which can only name a single run.
         """
         require_options_for_many(options)
         return await self._core.submit(handler, inputs, options, is_many=True)
@@ -241,7 +241,7 @@ class Transaction:
         """Send a signal, which is delivered once the transaction has committed; see ``Run.signal``.
 
         Args:
-            run: the run to signal, or its execution id.
+            run: the run to signal, or its id.
             name: the name of the signal that the handler waits for, now or later.
             payload: any JSON-serialisable value, or bytes.
             source_identity: the sender's name, which is recorded with the signal.

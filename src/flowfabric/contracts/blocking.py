@@ -11,14 +11,14 @@ from flowfabric.contracts.states import PublicState
 
 
 class ExecutionBlocked(Outcome, tag="Blocked"):
-    """The execution is blocked: workers cannot claim it until it is unblocked."""
+    """The run is blocked: workers cannot claim it until it is unblocked."""
 
 
 BlockExecutionResult: TypeAlias = ExecutionBlocked
 
 
 class BlockExecutionArgs(Command[BlockExecutionResult]):
-    """Add a blocking reason to a runnable execution. Its existing blocking reasons remain."""
+    """Add a blocking reason to a run in the phase ``runnable``. Its existing blocking reasons remain."""
 
     execution_id: ExecutionId
     blocking_reason: OptionalName
@@ -27,16 +27,16 @@ class BlockExecutionArgs(Command[BlockExecutionResult]):
 
 
 class ExecutionUnblocked(Outcome, tag="Unblocked"):
-    """The blocking reason was removed. Other reasons may still block the execution."""
+    """The blocking reason was removed. Other reasons may still block the run."""
 
 
 UnblockExecutionResult: TypeAlias = ExecutionUnblocked
 
 
 class UnblockExecutionArgs(Command[UnblockExecutionResult]):
-    """Remove one blocking reason from an execution.
+    """Remove one blocking reason from a run.
 
-    This command cannot unblock an execution that is waiting for its dependencies or for a delay to end.
+    This command cannot unblock a run that is waiting for its dependencies or for a delay to end.
     """
 
     execution_id: ExecutionId
@@ -46,13 +46,13 @@ class UnblockExecutionArgs(Command[UnblockExecutionResult]):
 
 
 class RouteBlocked(Outcome, tag="Blocked"):
-    """The execution is blocked until a worker that can run it is available."""
+    """The run is blocked until a worker that can handle it is available."""
 
     execution_id: ExecutionId
 
 
 class RouteBlockRejected(Outcome, tag="LuaRejected"):
-    """The execution could not be blocked. The worker should look for other work."""
+    """The run could not be blocked. The worker should look for other work."""
 
     message: str
     """The error code that explains why the execution could not be blocked."""
@@ -62,7 +62,7 @@ BlockRouteOutcome: TypeAlias = RouteBlocked | RouteBlockRejected
 
 
 class BlockRouteArgs(Command[BlockRouteOutcome]):
-    """Block an execution until a registered worker of its lane can run it."""
+    """Block a run until a registered worker of its lane can handle it."""
 
     execution_id: ExecutionId
     lane_id: LaneId
@@ -78,7 +78,7 @@ class BlockRouteArgs(Command[BlockRouteOutcome]):
 
 
 class ExecutionPaused(Outcome, tag="Paused"):
-    """The execution cannot be claimed until it is unpaused. A running handler is not interrupted."""
+    """The run cannot be claimed until it is unpaused. A running handler is not interrupted."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -88,14 +88,14 @@ PauseExecutionResult: TypeAlias = ExecutionPaused
 
 
 class PauseExecutionArgs(Command[PauseExecutionResult]):
-    """Pause an execution. If it is running or suspended, the pause applies once it is runnable again."""
+    """Pause a run. If it is running or suspended, the pause applies once it is back in its queue."""
 
     execution_id: ExecutionId
     reason: Text = "paused by an operator"
 
 
 class ExecutionUnpaused(Outcome, tag="Unpaused"):
-    """The execution is no longer paused. Other reasons may still block it."""
+    """The run is no longer paused. Other reasons may still block it."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -105,6 +105,6 @@ UnpauseExecutionResult: TypeAlias = ExecutionUnpaused
 
 
 class UnpauseExecutionArgs(Command[UnpauseExecutionResult]):
-    """Unpause an execution. This has no effect if the execution is not paused."""
+    """Unpause a run. This has no effect if the run is not paused."""
 
     execution_id: ExecutionId

@@ -35,7 +35,7 @@ from flowfabric.errors import InvalidInput
 class BranchWait(Value):
     """The signal wait of one handler branch, with the journal key under which its outcome is recorded.
 
-    If an earlier run of the handler already opened this wait, the command continues the existing wait.
+    If the handler opened this wait before a re-run, the command continues the existing wait.
     """
 
     name: Name
@@ -92,7 +92,7 @@ class HeadroomWait(Value):
 
 
 class BranchesAnswered(Outcome, tag="Answered"):
-    """The execution was not suspended, and the worker still holds the lease.
+    """The run was not suspended, and the worker still holds the lease.
 
     The fields list the waits that have finished. Their outcomes are stored.
     """
@@ -114,14 +114,14 @@ class BranchesAnswered(Outcome, tag="Answered"):
 
 
 class BranchesSuspended(Outcome, tag="Suspended"):
-    """The execution is suspended on all of its waits, and its lease is released."""
+    """The run is suspended on all of its waits, and its lease is released."""
 
 
 SuspendBranchesResult: TypeAlias = BranchesAnswered | BranchesSuspended
 
 
 class SuspendBranchesArgs(Command[SuspendBranchesResult]):
-    """Suspend an execution until any of several waits finishes, unless one has already finished."""
+    """Suspend a run until any of several waits finishes, unless one has already finished."""
 
     execution_id: ExecutionId
     fence: LeaseFence

@@ -47,10 +47,9 @@ class EnforcementMode(Word):
 
 
 class OnHardLimit(Word):
-    """The action applied to a budget's executions when a usage report exceeds a hard limit.
+    """The action applied to a budget's runs when a usage report exceeds a hard limit.
 
-    Whichever action is chosen, workers do not claim the budget's executions while its usage is at a hard
-    limit.
+    Whichever action is chosen, workers do not claim the budget's runs while its usage is at a hard limit.
     """
 
     DENY = "deny"
@@ -233,7 +232,7 @@ class GetBudgetStatusArgs(Command[BudgetStatus]):
 
 
 class BudgetUsageAndLimits(Value):
-    """The usage and hard limits that decide whether a budget's executions may be claimed."""
+    """The usage and hard limits that decide whether a budget's runs may be claimed."""
 
     usage: dict[str, Amount]
     hard_limits: dict[str, Amount]
@@ -306,7 +305,7 @@ class ReportUsageArgs(Command[ReportUsageResult]):
 
 
 class ReportUsageAdminArgs(Command[ReportUsageResult]):
-    """Charge a budget for usage that occurred outside any execution."""
+    """Charge a budget for usage that occurred outside any run."""
 
     budget_id: BudgetId
     dimensions: Dimensions
@@ -320,7 +319,7 @@ class ReportUsageAdminArgs(Command[ReportUsageResult]):
 
 
 class RecordSpendArgs(Command[ReportUsageResult]):
-    """Record an execution's spending against a budget. The caller does not need to hold a lease."""
+    """Record a run's spending against a budget. The caller does not need to hold a lease."""
 
     budget_id: BudgetId
     execution_id: ExecutionId
@@ -330,20 +329,20 @@ class RecordSpendArgs(Command[ReportUsageResult]):
 
 
 class SpendReleased(Outcome, tag="Released"):
-    """The execution's spending in the current period was returned to the budget."""
+    """The run's spending in the current period was returned to the budget."""
 
     released: dict[str, Amount]
 
 
 class NothingToRelease(Outcome, tag="Noop"):
-    """There was nothing to refund, because the execution has spent nothing in the current budget period."""
+    """There was nothing to refund, because the run has spent nothing in the current budget period."""
 
 
 ReleaseBudgetResult: TypeAlias = SpendReleased | NothingToRelease
 
 
 class ReleaseBudgetArgs(Command[ReleaseBudgetResult]):
-    """Refund an execution's spending in the current budget period. Earlier periods are unchanged."""
+    """Refund a run's spending in the current budget period. Earlier periods are unchanged."""
 
     budget_id: BudgetId
     execution_id: ExecutionId

@@ -17,7 +17,7 @@ from flowfabric.errors import InvalidInput
 
 
 class BulkAct(Word):
-    """The operation that a bulk action applies to each matching execution."""
+    """The operation that a bulk action applies to each matching run."""
 
     REPLAY = "replay"
     CANCEL = "cancel"
@@ -36,7 +36,7 @@ class BulkState(Word):
 
 
 class BulkRefusal(Value):
-    """An execution that a bulk action could not change, with the error code and message."""
+    """A run that a bulk action could not change, with the error code and message."""
 
     execution_id: ExecutionId
     code: str
@@ -70,7 +70,7 @@ class BulkView(Value):
 
 
 class BulkPreview(Value):
-    """The number of executions that a bulk action would affect, with examples. The count may be partial."""
+    """The number of runs that a bulk action would affect, with examples. The count may be partial."""
 
     count: Amount
     exact: bool
@@ -95,7 +95,7 @@ class BulkPreview(Value):
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
-    """Count the executions that a bulk action would affect, without changing them."""
+    """Count the runs that a bulk action would affect, without changing them."""
 
     act: BulkAct
     filter: ExecutionFilter
@@ -136,11 +136,10 @@ class PreviewParentsArgs(Command[ParentsPreview]):
 class StartBulkArgs(Command[BulkView]):
     """Start a bulk action and process its first batch. The remaining batches run in the background.
 
-    Only executions that already exist are affected: finished executions for a replay or a deletion,
-    unfinished executions for the other actions. A replay skips attached (not detached) children, which are
-    replayed through their parents, unless the filter selects the children of a given parent. A deletion lists
-    each match that it cannot delete as a refusal. Repeating the command with the same id returns the existing
-    bulk action.
+    Only runs that already exist are affected: ended runs for a replay or a deletion, unfinished runs for the
+    other actions. A replay skips attached (not detached) children, which are replayed through their parents,
+    unless the filter selects the children of a given parent. A deletion lists each match that it cannot
+    delete as a refusal. Repeating the command with the same id returns the existing bulk action.
     """
 
     bulk_id: BulkId
@@ -165,7 +164,7 @@ class StartBulkArgs(Command[BulkView]):
 
 
 class AdvanceBulkArgs(Command[BulkView | None]):
-    """Process the next ``rounds`` batches of a bulk action now. A batch has up to 256 executions.
+    """Process the next ``rounds`` batches of a bulk action now. A batch has up to 256 runs.
 
     The result is ``None`` if the bulk action does not exist.
     """

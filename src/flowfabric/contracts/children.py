@@ -69,7 +69,7 @@ SubmitChildrenResult: TypeAlias = ChildrenSubmitted
 
 
 class SubmitChildrenArgs(Command[SubmitChildrenResult]):
-    """Submit a batch of child executions that belong to one group. Requires the parent's lease.
+    """Submit a batch of child runs that belong to one group. Requires the parent's lease.
 
     The group is recorded in the parent's journal under a key made of the fields ``name`` and ``ordinal``.
     """
@@ -197,7 +197,7 @@ class ReadChildGroupArgs(Command[ChildGroupView]):
 
 
 class ChildInfo(Value):
-    """A summary of one child execution."""
+    """A summary of one child run."""
 
     execution_id: ExecutionId
     execution_kind: str
@@ -211,7 +211,7 @@ class ChildInfo(Value):
 
 
 class ChildrenPage(Value):
-    """A page of an execution's children, oldest first, with the id of the execution's own parent."""
+    """A page of a run's children, oldest first, with the id of the run's own parent."""
 
     parent_id: ExecutionId | None = None
     total: Amount = 0
@@ -220,7 +220,7 @@ class ChildrenPage(Value):
 
 
 class ListChildrenArgs(Command[ChildrenPage]):
-    """List the children of an execution."""
+    """List the children of a run."""
 
     execution_id: ExecutionId
     after: ExecutionId | None = None

@@ -45,7 +45,7 @@ class Single(Value, tag="Single"):
 
 
 class OperatorOnly(Value, tag="OperatorOnly"):
-    """A condition that no signal satisfies: only an operator can resume the execution."""
+    """A condition that no signal satisfies: only an operator can resume the run."""
 
 
 class TimeoutOnly(Value, tag="TimeoutOnly"):

@@ -15,7 +15,7 @@ from flowfabric.contracts.states import PublicState
 
 
 class ExecutionCount(Value):
-    """The number of matching executions found by one call. The count may be partial."""
+    """The number of matching runs found by one call. The count may be partial."""
 
     count: Amount
     next_cursor: str | None = None
@@ -23,7 +23,7 @@ class ExecutionCount(Value):
 
 
 class CountExecutionsArgs(Command[ExecutionCount]):
-    """Count the executions that match a filter.
+    """Count the runs that match a filter.
 
     If the result has a cursor, the count is partial. Repeat the command with each returned cursor, and add up
     the counts.
@@ -41,7 +41,7 @@ class CappedCount(Value):
 
 
 class LaneCounts(Value):
-    """The number of executions in each state in one lane."""
+    """The number of runs in each state in one lane."""
 
     namespace: Namespace
     lane_id: LaneId
@@ -54,7 +54,7 @@ class LaneCounts(Value):
 
 
 class StateCounts(Value):
-    """The number of executions in each public state."""
+    """The number of runs in each public state."""
 
     states: dict[str, CappedCount]
     retrying: CappedCount
@@ -65,9 +65,9 @@ class StateCounts(Value):
 
 
 class CountStatesArgs(Command[StateCounts]):
-    """Count matching executions by state, in total and for each of the first 100 lanes.
+    """Count matching runs by state, in total and for each of the first 100 lanes.
 
-    Each count stops at 10,000, or after scanning ``rows_max`` executions if no index covers the filter.
+    Each count stops at 10,000, or after scanning ``rows_max`` runs if no index covers the filter.
     """
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
@@ -76,7 +76,7 @@ class CountStatesArgs(Command[StateCounts]):
 
 
 class VersionCount(Value):
-    """The number of unfinished executions of a kind that started with a given handler version."""
+    """The number of unfinished runs of a handler that started with a given version."""
 
     namespace: Namespace
     kind: str
@@ -85,9 +85,9 @@ class VersionCount(Value):
 
 
 class VersionCounts(Value):
-    """Counts of started, unfinished executions by kind and handler version.
+    """Counts of started, unfinished runs by handler and version.
 
-    If ``exact`` is false, some executions were not counted, and these may have other versions.
+    If ``exact`` is false, some runs were not counted, and these may have other versions.
     """
 
     versions: tuple[VersionCount, ...]
@@ -95,14 +95,14 @@ class VersionCounts(Value):
 
 
 class CountVersionsArgs(Command[VersionCounts]):
-    """Count unfinished executions by kind and version, scanning at most 1,000 in each state."""
+    """Count unfinished runs by handler and version, scanning at most 1,000 in each state."""
 
 
 class FailureReason(Value):
     """A group of similar failures.
 
-    The failures have the same execution kind and the same step, and their reasons differ only in numbers,
-    quoted text or URLs.
+    The failures have the same handler and the same step, and their reasons differ only in numbers, quoted
+    text or URLs.
     """
 
     reason_id: str
@@ -121,7 +121,7 @@ class FailureReason(Value):
 
 
 class ListFailureReasonsArgs(Command[tuple[FailureReason, ...]]):
-    """Group failed and expired executions by reason, most frequent first."""
+    """Group failed and expired runs by reason, most frequent first."""
 
     since: Since | None = None
     kind: Name | None = None

@@ -66,7 +66,7 @@ class DeclarationPublished(Value):
 class PublishDeclarationArgs(Command[DeclarationPublished]):
     """Store a handler declaration and list this worker as serving it. The command is idempotent.
 
-    The command also detects whether other workers that serve this kind have died, so workers repeat it
+    The command also detects whether other workers that serve this handler have died, so workers repeat it
     periodically.
     """
 
@@ -83,11 +83,11 @@ class PublishDeclarationArgs(Command[DeclarationPublished]):
 
 
 class DeclarationWithdrawn(Value):
-    """The worker is no longer listed as serving the kind."""
+    """The worker is no longer listed as serving the handler."""
 
 
 class WithdrawDeclarationArgs(Command[DeclarationWithdrawn]):
-    """Stop listing a worker as serving a kind. The declaration remains stored."""
+    """Stop listing a worker as serving a handler. The declaration remains stored."""
 
     namespace: Namespace
     worker_instance_id: WorkerInstanceId
@@ -95,15 +95,15 @@ class WithdrawDeclarationArgs(Command[DeclarationWithdrawn]):
 
 
 class DeclarationsDeleted(Value):
-    """The kind has no declarations until a worker publishes a new one."""
+    """The handler has no declarations until a worker publishes a new one."""
 
     existed: bool
 
 
 class DeleteDeclarationsArgs(Command[DeclarationsDeleted]):
-    """Delete all handler declarations of a kind.
+    """Delete all declarations of a handler.
 
-    Afterwards, when a client submits an execution of this kind by name, the input is not validated and no
+    Afterwards, when a client submits a run of this handler by name, the input is not validated and no
     declared defaults are applied.
     """
 
@@ -128,14 +128,14 @@ class DeclarationInfo(Value):
 
 
 class DeclarationsPage(Value):
-    """A page of handler declarations, sorted by kind and newest first within each kind."""
+    """A page of handler declarations, sorted by handler name and then newest first."""
 
     declarations: tuple[DeclarationInfo, ...]
     next_cursor: str | None = None
 
 
 class ListDeclarationsArgs(Command[DeclarationsPage]):
-    """List the handler declarations of a namespace, optionally for a single kind."""
+    """List the handler declarations of a namespace, optionally for a single handler."""
 
     namespace: Namespace
     kind: Name | None = None

@@ -7,7 +7,7 @@ from flowfabric.contracts.ids import Amount, ExecutionId, FlowId, Text
 
 
 class ExecutionsDeleted(Outcome, tag="Deleted"):
-    """The executions are gone, or would be if the command were not a dry run."""
+    """The runs are gone, or would be if the command were not a dry run."""
 
     executions: Amount
     """The number of executions, including descendants and failure hooks."""
@@ -16,7 +16,7 @@ class ExecutionsDeleted(Outcome, tag="Deleted"):
 
 
 class DeleteExecutionArgs(Command[ExecutionsDeleted]):
-    """Delete a finished execution and its attached descendants now, ignoring the retention periods.
+    """Delete an ended run and its attached descendants now, ignoring the retention periods.
 
     Its idempotency key is freed, and its events lose their tags and texts.
     """

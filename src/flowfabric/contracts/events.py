@@ -82,7 +82,7 @@ class SignalResult(Word):
 
 
 class TagChange(Word):
-    """Whether tags were attached or cleared. Tags are cleared when retention deletes their execution."""
+    """Whether tags were attached or cleared. Tags are cleared when retention deletes their run."""
 
     ATTACHED = "attached"
     CLEARED = "cleared"
@@ -104,9 +104,9 @@ class FeedEvent(Value):
 
 
 class CompletionEvent(FeedEvent, tag="Completion"):
-    """An event that reports the end of an execution.
+    """An event that reports the end of a run.
 
-    If the execution is replayed, a second completion event is emitted when it ends again.
+    If the run is replayed, a second completion event is emitted when it ends again.
     """
 
     outcome: TerminalOutcome
@@ -148,14 +148,14 @@ class SignalEvent(FeedEvent, tag="Signal"):
 
 
 class TagEvent(FeedEvent, tag="Tag"):
-    """Tags were set on an execution, or cleared because retention has deleted the execution."""
+    """Tags were set on a run, or cleared because retention has deleted the run."""
 
     change: TagChange
     changed: dict[str, str]
 
 
 class HistoryEvent(FeedEvent, tag="History"):
-    """A generic event about an execution, a flow or an operator action, identified by ``name``."""
+    """A generic event about a run, a flow or an operator action, identified by ``name``."""
 
     family: Family
     name: str
@@ -204,7 +204,7 @@ class TailEventsArgs(Command[EventsPage]):
 
 
 class EventHistory(Outcome, tag="History"):
-    """A page of the retained events of one execution."""
+    """A page of the retained events of one run."""
 
     events: tuple[AnyEvent, ...]
     next_cursor: EventCursor | None
@@ -214,7 +214,7 @@ class EventHistory(Outcome, tag="History"):
 
 
 class ListEventsArgs(Command[EventHistory]):
-    """Read the events of one execution, oldest first."""
+    """Read the events of one run, oldest first."""
 
     execution_id: ExecutionId
     families: Annotated[frozenset[Family], Meta(min_length=1)] = frozenset(Family)

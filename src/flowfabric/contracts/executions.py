@@ -58,14 +58,14 @@ TRACE_TAGS: Final = {"traceparent": "w3c.traceparent", "tracestate": "w3c.traces
 
 
 class ExecutionCreated(Outcome, tag="Created"):
-    """The execution was created."""
+    """The run was created."""
 
     execution_id: ExecutionId
     public_state: PublicState
 
 
 class ExecutionDuplicate(Outcome, tag="Duplicate"):
-    """The execution already exists. ``execution_id`` is the id of the existing execution."""
+    """The run already exists. ``execution_id`` is the id of the existing run."""
 
     execution_id: ExecutionId
 
@@ -87,7 +87,7 @@ class DeclaredPart(Word):
 
 
 class CreateExecutionArgs(Command[CreateExecutionResult]):
-    """Create an execution. The priority is clamped to 0..9000."""
+    """Create a run. The priority is clamped to 0..9000."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -107,7 +107,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     quota_key: OptionalName | None = None
     """A key, such as a tenant id.
 
-    The execution's quota policy enforces its limits separately for each key.
+    The run's quota policy enforces its limits separately for each key.
     """
     declared_parts: Annotated[tuple[DeclaredPart, ...], Meta(max_length=len(DeclaredPart))] = (
         DeclaredPart.INPUT,
@@ -186,7 +186,7 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
 
 
 class ExecutionCompleted(Outcome, tag="Completed", omit_defaults=True):
-    """The execution completed successfully."""
+    """The run completed successfully."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -198,7 +198,7 @@ CompleteExecutionResult: TypeAlias = ExecutionCompleted
 
 
 class CompleteExecutionArgs(Command[CompleteExecutionResult]):
-    """Complete an execution successfully. Without a fence, ``source`` must be ``operator_override``."""
+    """Complete a run successfully. Without a fence, ``source`` must be ``operator_override``."""
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -234,7 +234,7 @@ FailExecutionResult: TypeAlias = RetryScheduled | TerminalFailed
 
 
 class FailExecutionArgs(Command[FailExecutionResult]):
-    """End the current attempt with a failure. The execution's policy determines whether it is retried."""
+    """End the current attempt with a failure. The run's policy determines whether it is retried."""
 
     execution_id: ExecutionId
     fence: LeaseFence | None = None
@@ -260,9 +260,9 @@ class FailExecutionArgs(Command[FailExecutionResult]):
 
 
 class ExecutionCancelled(Outcome, tag="Cancelled"):
-    """The execution is cancelled, or will be once its rollback has finished.
+    """The run is cancelled, or will be once its rollback has finished.
 
-    ``cancelled_from`` is the lifecycle phase that the execution was in when it was cancelled.
+    ``cancelled_from`` is the lifecycle phase that the run was in when it was cancelled.
     """
 
     execution_id: ExecutionId
@@ -274,7 +274,7 @@ CancelExecutionResult: TypeAlias = ExecutionCancelled
 
 
 class CancelExecutionArgs(Command[CancelExecutionResult]):
-    """Cancel an execution that has not ended."""
+    """Cancel a run that has not ended."""
 
     execution_id: ExecutionId
     reason: Text
@@ -291,7 +291,7 @@ class CancelExecutionArgs(Command[CancelExecutionResult]):
 
 
 class ExecutionDelayed(Outcome, tag="Delayed", omit_defaults=True):
-    """The execution is delayed and its lease is released."""
+    """The run is delayed and its lease is released."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -303,7 +303,7 @@ DelayExecutionResult: TypeAlias = ExecutionDelayed
 
 
 class DelayExecutionArgs(Command[DelayExecutionResult]):
-    """Release a running execution's lease, and delay the execution until ``delay_until``.
+    """Release a run's lease, and delay the run until ``delay_until``.
 
     The next claim continues the same attempt.
     """
@@ -330,7 +330,7 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
 
 
 class ExecutionHeldBack(Outcome, tag="HeldBack"):
-    """The execution is waiting for a worker that runs a different release of the code.
+    """The run is waiting for a worker that has a different release of the code.
 
     It is tried again at ``retry_at`` even if no such worker has registered by then.
     """
@@ -354,10 +354,10 @@ JOURNAL_REMEDY: Final = (
 
 
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
-    """Release the lease of an execution that this worker's version of the handler cannot continue.
+    """Release the lease of a run that this worker's version of the handler cannot continue.
 
     This does not count as a failure or use up a retry: the next claim continues the same attempt. The delay
-    before that claim grows each time this command is used on the execution.
+    before that claim grows each time this command is used on the run.
     """
 
     execution_id: ExecutionId
@@ -380,7 +380,7 @@ class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
 
 
 class MovedToWaitingChildren(Outcome, tag="Moved"):
-    """The execution is now waiting for its dependencies, and its lease has been released."""
+    """The run is now waiting for its dependencies, and its lease has been released."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -390,7 +390,7 @@ MoveToWaitingChildrenResult: TypeAlias = MovedToWaitingChildren
 
 
 class MoveToWaitingChildrenArgs(Command[MoveToWaitingChildrenResult]):
-    """Release a running execution's lease, and block the execution until its dependencies are met.
+    """Release a run's lease, and block the run until its dependencies are met.
 
     The next claim continues the same attempt.
     """
@@ -403,7 +403,7 @@ class MoveToWaitingChildrenArgs(Command[MoveToWaitingChildrenResult]):
 
 
 class PriorityChanged(Outcome, tag="Changed"):
-    """The execution's priority, and with it its position in the queue, was changed."""
+    """The run's priority, and with it its position in the queue, was changed."""
 
     execution_id: ExecutionId
 
@@ -412,7 +412,7 @@ ChangePriorityResult: TypeAlias = PriorityChanged
 
 
 class ChangePriorityArgs(Command[ChangePriorityResult]):
-    """Change the priority of a waiting execution. The value is clamped to 0..9000."""
+    """Change the priority of a waiting run. The value is clamped to 0..9000."""
 
     execution_id: ExecutionId
     new_priority: Priority
@@ -454,21 +454,21 @@ class ExecutionExpired(Outcome, tag="Expired"):
 
 
 class ExecutionAlreadyTerminal(Outcome, tag="AlreadyTerminal"):
-    """Nothing was changed, because the execution has ended, does not exist or is not past its deadline."""
+    """Nothing was changed, because the run has ended, does not exist or is not past its deadline."""
 
 
 ExpireExecutionResult: TypeAlias = ExecutionExpired | ExecutionAlreadyTerminal
 
 
 class ExpireExecutionArgs(Command[ExpireExecutionResult]):
-    """Enforce an execution's attempt timeout or deadline, after checking again that it has passed."""
+    """Enforce a run's attempt timeout or deadline, after checking again that it has passed."""
 
     execution_id: ExecutionId
     expire_reason: ExpireReason
 
 
 class ExecutionReplayed(Outcome, tag="Replayed"):
-    """The finished execution will run again in a new attempt."""
+    """The run that had ended will start again in a new attempt."""
 
     public_state: PublicState
 
@@ -477,7 +477,7 @@ ReplayExecutionResult: TypeAlias = ExecutionReplayed
 
 
 class ReplayExecutionArgs(Command[ReplayExecutionResult]):
-    """Replay a finished execution, with an empty journal unless it is to be kept or trusted."""
+    """Replay an ended run, with an empty journal unless it is to be kept or trusted."""
 
     execution_id: ExecutionId
     keep_journal: bool = False
@@ -524,13 +524,13 @@ def require_input_for(payload: bytes | None, **options: str | None) -> None:
 
 
 class DelayedPromoted(Outcome, tag="Promoted"):
-    """The delay has passed, and the execution is now waiting for a worker."""
+    """The delay has passed, and the run is now waiting for a worker."""
 
     execution_id: ExecutionId
 
 
 class DelayedNotPromoted(Outcome, tag="AlreadySatisfied"):
-    """The execution was not made claimable. ``reason`` explains why."""
+    """The run was not made claimable. ``reason`` explains why."""
 
     reason: str
 
@@ -539,7 +539,7 @@ PromoteDelayedResult: TypeAlias = DelayedPromoted | DelayedNotPromoted
 
 
 class PromoteDelayedArgs(Command[PromoteDelayedResult]):
-    """Make a delayed execution claimable once its delay has passed."""
+    """Make a delayed run claimable once its delay has passed."""
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
@@ -555,7 +555,7 @@ SetExecutionTagsResult: TypeAlias = TagsSet
 
 
 class SetExecutionTagsArgs(Command[SetExecutionTagsResult]):
-    """Add or replace tags on an execution. Other tags are unchanged."""
+    """Add or replace tags on a run. Other tags are unchanged."""
 
     execution_id: ExecutionId
     tags: PrefixedTags
@@ -567,7 +567,7 @@ class SetExecutionTagsArgs(Command[SetExecutionTagsResult]):
 
 
 class SetExecutionTagArgs(Command[SetExecutionTagsResult]):
-    """Add or replace one tag on an execution."""
+    """Add or replace one tag on a run."""
 
     execution_id: ExecutionId
     key: PrefixedTagKey
@@ -575,7 +575,7 @@ class SetExecutionTagArgs(Command[SetExecutionTagsResult]):
 
 
 class GetExecutionTagArgs(Command[str | None]):
-    """Read one tag of an execution; ``None`` if it is not set."""
+    """Read one tag of a run; ``None`` if it is not set."""
 
     execution_id: ExecutionId
     key: TagKey

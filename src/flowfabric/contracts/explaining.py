@@ -15,7 +15,7 @@ Detail: TypeAlias = str | int | bool | tuple[str, ...] | None
 
 
 class WaitingReason(Word):
-    """The primary reason for an execution's current state."""
+    """The primary reason for a run's current state."""
 
     RUNNING = "running"
     ENDED = "ended"
@@ -39,7 +39,7 @@ class WaitingReason(Word):
 
 
 class Explanation(Value):
-    """The reason for an execution's current state, and how that state can change."""
+    """The reason for a run's current state, and how that state can change."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -55,9 +55,9 @@ class Explanation(Value):
 
 
 class ExplainExecutionArgs(Command[Explanation | None]):
-    """Explain why an execution is not running; ``None`` if it does not exist.
+    """Explain why a run is not running; ``None`` if it does not exist.
 
-    The command is read-only. Counts, such as the number of executions ahead in the queue, are capped.
+    The command is read-only. Counts, such as the number of runs ahead in the queue, are capped.
     """
 
     execution_id: ExecutionId

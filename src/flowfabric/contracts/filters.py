@@ -30,9 +30,9 @@ _TIMESTAMP: Final = re.compile(r"0|[1-9][0-9]{12}")
 
 
 class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, repr_omit_defaults=True):
-    """The conditions that an execution must meet to be selected. All of them must hold.
+    """The conditions that a run must meet to be selected. All of them must hold.
 
-    Unknown fields are rejected, because ignoring a condition would select too many executions.
+    Unknown fields are rejected, because ignoring a condition would select too many runs.
     """
 
     kind: Name | None = None

@@ -67,7 +67,7 @@ QuorumSize: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 
 
 class OnSatisfied(Word):
-    """Whether unfinished upstream executions are cancelled once their downstream no longer needs them."""
+    """Whether unfinished upstream runs are cancelled once their downstream no longer needs them."""
 
     CANCEL_REMAINING = "cancel_remaining"
     LET_RUN = "let_run"
@@ -94,7 +94,7 @@ EdgeDependencyPolicy: TypeAlias = AllOfEdges | AnyOfEdges | QuorumOfEdges
 
 
 class EdgeGroupState(Word):
-    """The state of a join, which is the condition that an execution's incoming dependency edges must meet."""
+    """The state of a join, which is the condition that a run's incoming dependency edges must meet."""
 
     PENDING = "pending"
     SATISFIED = "satisfied"
@@ -103,7 +103,7 @@ class EdgeGroupState(Word):
 
 
 class EdgeGroupSnapshot(Value):
-    """The state of an execution's join, which combines all of its incoming edges."""
+    """The state of a run's join, which combines all of its incoming edges."""
 
     downstream_execution_id: ExecutionId
     policy: EdgeDependencyPolicy
@@ -134,7 +134,7 @@ CreateFlowResult: TypeAlias = FlowCreated | FlowExists
 
 
 class CreateFlowArgs(Command[CreateFlowResult]):
-    """Create an empty flow, to which executions and edges can be added.
+    """Create an empty flow, to which runs and edges can be added.
 
     Until the flow is sealed (closed to additions) or cancelled, its outcome is provisional. It is reported as
     ``completed`` or ``failed`` whenever all its members have ended, and adding a member reopens it. Retention
@@ -148,14 +148,14 @@ class CreateFlowArgs(Command[CreateFlowResult]):
 
 
 class MemberAdded(Outcome, tag="Added"):
-    """The execution was added to the flow."""
+    """The run was added to the flow."""
 
     execution_id: ExecutionId
     new_node_count: Count32
 
 
 class MemberExists(Outcome, tag="AlreadyMember"):
-    """The execution is already a member of the flow."""
+    """The run is already a member of the flow."""
 
     execution_id: ExecutionId
     node_count: Count32
@@ -165,7 +165,7 @@ AddExecutionToFlowResult: TypeAlias = MemberAdded | MemberExists
 
 
 class AddExecutionToFlowArgs(Command[AddExecutionToFlowResult]):
-    """Add an execution to a flow. Both must be in the same partition."""
+    """Add a run to a flow. Both must be in the same partition."""
 
     flow_id: FlowId
     execution_id: ExecutionId
@@ -274,11 +274,11 @@ class AckCancelMemberArgs(Command[CancelMemberAcknowledged]):
 
 
 class EdgeStaged(Outcome, tag="Staged"):
-    """The edge was staged: it is in the flow's graph and blocks its downstream execution.
+    """The edge was staged: it is in the flow's graph and blocks its downstream run.
 
     The upstream's outcome takes effect only after ``ApplyDependencyToChildArgs`` has applied the edge. Stage
-    all incoming edges of an execution before applying any of them. Otherwise its join could be decided by
-    only some of the edges.
+    all incoming edges of a run before applying any of them. Otherwise its join could be decided by only some
+    of the edges.
     """
 
     edge_id: EdgeId
@@ -306,7 +306,7 @@ class StageDependencyEdgeArgs(Command[StageDependencyEdgeResult]):
 
 
 class DependencyApplied(Outcome, tag="Applied"):
-    """The edge was applied: the downstream execution now depends on the upstream execution."""
+    """The edge was applied: the downstream run now depends on the upstream run."""
 
     unsatisfied_count: Count32
 
@@ -319,9 +319,9 @@ ApplyDependencyToChildResult: TypeAlias = DependencyApplied | DependencyAlreadyA
 
 
 class ApplyDependencyToChildArgs(Command[ApplyDependencyToChildResult]):
-    """Activate a previously staged dependency edge on its downstream execution.
+    """Activate a previously staged dependency edge on its downstream run.
 
-    If the upstream execution has already ended, the edge is resolved immediately.
+    If the upstream run has already ended, the edge is resolved immediately.
     """
 
     flow_id: FlowId
@@ -335,11 +335,11 @@ class ApplyDependencyToChildArgs(Command[ApplyDependencyToChildResult]):
 
 
 class DependencySatisfied(Outcome, tag="Satisfied"):
-    """The dependency is satisfied: the upstream execution succeeded."""
+    """The dependency is satisfied: the upstream run completed."""
 
 
 class DependencyImpossible(Outcome, tag="Impossible"):
-    """The dependency cannot be satisfied: the upstream execution ended without success."""
+    """The dependency cannot be satisfied: the upstream run ended without success."""
 
 
 class DependencyAlreadyResolved(Outcome, tag="AlreadyResolved"):
@@ -368,7 +368,7 @@ class NewEdge(Value):
 
 
 class GroupPolicy(Value):
-    """The join policy for the incoming edges of one execution."""
+    """The join policy for the incoming edges of one run."""
 
     downstream_execution_id: ExecutionId
     policy: EdgeDependencyPolicy
@@ -387,7 +387,7 @@ AddEdgesResult: TypeAlias = EdgesAdded
 class AddEdgesArgs(Command[AddEdgesResult]):
     """Atomically add edges and join policies to a flow. ``seal`` permanently closes the graph.
 
-    A sealed flow ends when its last member ends. It completes if every member without dependents succeeded,
+    A sealed flow ends when its last member ends. It completes if every member without dependents completed,
     and fails otherwise.
     """
 
@@ -473,7 +473,7 @@ SetEdgeGroupPolicyResult: TypeAlias = EdgeGroupPolicySet | EdgeGroupPolicyAlread
 
 
 class SetEdgeGroupPolicyArgs(Command[SetEdgeGroupPolicyResult]):
-    """Set the join policy for an execution's incoming edges. Send it before staging the first edge."""
+    """Set the join policy for a run's incoming edges. Send it before staging the first edge."""
 
     flow_id: FlowId
     downstream_execution_id: ExecutionId
@@ -485,21 +485,21 @@ class SetEdgeGroupPolicyArgs(Command[SetEdgeGroupPolicyResult]):
 
 
 class BlockedPromoted(Outcome, tag="Promoted"):
-    """The execution is not blocked by any dependency."""
+    """The run is not blocked by any dependency."""
 
 
 PromoteBlockedToEligibleResult: TypeAlias = BlockedPromoted
 
 
 class PromoteBlockedToEligibleArgs(Command[PromoteBlockedToEligibleResult]):
-    """Ensure that an execution whose dependencies are satisfied is no longer blocked by them."""
+    """Ensure that a run whose dependencies are satisfied is no longer blocked by them."""
 
     execution_id: ExecutionId
     now: TimestampMs | None = None
 
 
 class EligibilityStatus(Outcome, tag="Status"):
-    """Whether an execution's dependencies allow it to run."""
+    """Whether a run's dependencies allow it to start."""
 
     status: str
     """The execution's eligibility according to its dependencies.
@@ -513,13 +513,13 @@ EvaluateFlowEligibilityResult: TypeAlias = EligibilityStatus
 
 
 class EvaluateFlowEligibilityArgs(Command[EvaluateFlowEligibilityResult]):
-    """Read whether an execution's dependencies allow it to run."""
+    """Read whether a run's dependencies allow it to start."""
 
     execution_id: ExecutionId
 
 
 class CompletionCascaded(Outcome, tag="Cascaded"):
-    """The number of edges resolved, and the number of downstream executions skipped as a result."""
+    """The number of edges resolved, and the number of downstream runs skipped as a result."""
 
     resolved: Count32
     skipped: Count32
@@ -529,7 +529,7 @@ CascadeCompletionResult: TypeAlias = CompletionCascaded
 
 
 class CascadeCompletionArgs(Command[CascadeCompletionResult]):
-    """Resolve the outgoing edges of a finished execution. Edges already resolved are unchanged."""
+    """Resolve the outgoing edges of an ended run. Edges already resolved are unchanged."""
 
     execution_id: ExecutionId
 
@@ -608,7 +608,7 @@ class DescribeFlowArgs(Command[FlowSnapshot | None]):
 
 
 class FlowMemberInfo(Value):
-    """A member execution of a flow, with the state of its incoming dependencies (its join)."""
+    """A member run of a flow, with the state of its incoming dependencies (its join)."""
 
     position: Amount
     execution_id: ExecutionId
@@ -640,7 +640,7 @@ class ListFlowMembersArgs(Command[ListFlowMembersPage | None]):
 
 
 class FlowStatus(Word):
-    """The status of a flow: active, or its final outcome."""
+    """The status of a flow: ``active`` while it is unfinished, or its final outcome."""
 
     ACTIVE = "active"
     COMPLETED = "completed"
@@ -741,7 +741,7 @@ class ReplayFlowArgs(Command[FlowReplayed]):
 
 
 class EdgeSnapshot(Value):
-    """A snapshot of one dependency edge between two executions."""
+    """A snapshot of one dependency edge between two runs."""
 
     edge_id: EdgeId
     flow_id: FlowId
@@ -763,7 +763,7 @@ class DescribeEdgeArgs(Command[EdgeSnapshot | None]):
 
 
 class OutgoingEdges(Value, tag="Outgoing"):
-    """Selects the outgoing edges of an execution."""
+    """Selects the outgoing edges of a run."""
 
     from_node: ExecutionId
 
@@ -774,7 +774,7 @@ class OutgoingEdges(Value, tag="Outgoing"):
 
 
 class IncomingEdges(Value, tag="Incoming"):
-    """Selects the incoming edges of an execution."""
+    """Selects the incoming edges of a run."""
 
     to_node: ExecutionId
 
@@ -794,14 +794,14 @@ class EdgeList(Value):
 
 
 class ListEdgesArgs(Command[EdgeList]):
-    """List the incoming or the outgoing edges of an execution."""
+    """List the incoming or the outgoing edges of a run."""
 
     flow_id: FlowId
     direction: EdgeDirection
 
 
 class ParentResult(Value):
-    """The result of one successful upstream execution."""
+    """The result of one successful upstream run."""
 
     edge_id: EdgeId
     upstream_execution_id: ExecutionId
@@ -812,15 +812,15 @@ class ParentResult(Value):
 
 
 class ParentResults(Value):
-    """The results of an execution's upstream executions, in the order of their dependency edges."""
+    """The results of a run's upstream runs, in the order of their dependency edges."""
 
     results: tuple[ParentResult, ...]
 
 
 class ReadParentResultsArgs(Command[ParentResults]):
-    """Read the results of an execution's upstream executions.
+    """Read the results of a run's upstream runs.
 
-    A result is included only if the upstream has succeeded and its edge has a ``data_passing_ref``.
+    A result is included only if the upstream has completed and its edge has a ``data_passing_ref``.
     """
 
     execution_id: ExecutionId

@@ -20,7 +20,7 @@ class ExecutionForked(Value):
 
 
 class ForkExecutionArgs(Command[ExecutionForked]):
-    """Submit a copy of an execution, keeping only the journal entries from before ``step`` first ended.
+    """Submit a copy of a run, keeping only the journal entries from before ``step`` first ended.
 
     The fork's id is derived from the request id, so a repeated request returns the same fork.
     """

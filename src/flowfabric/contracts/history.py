@@ -23,7 +23,7 @@ _PAGE = 50
 
 
 class AttemptInfo(Value):
-    """One attempt of an execution, with its cause and outcome."""
+    """One attempt of a run, with its cause and outcome."""
 
     attempt_id: AttemptId
     attempt_index: AttemptIndex
@@ -58,7 +58,7 @@ class ListAttemptsPage(Value):
 
 
 class ListAttemptsArgs(Command[ListAttemptsPage]):
-    """List an execution's attempts, starting after the attempt index ``cursor``."""
+    """List a run's attempts, starting after the attempt index ``cursor``."""
 
     execution_id: ExecutionId
     cursor: AttemptIndex | None = None
@@ -97,7 +97,7 @@ class ListSignalsPage(Value):
 
 
 class ListSignalsArgs(Command[ListSignalsPage]):
-    """List an execution's signals, starting after the sequence number ``cursor``."""
+    """List a run's signals, starting after the sequence number ``cursor``."""
 
     execution_id: ExecutionId
     cursor: Amount | None = None

@@ -175,7 +175,7 @@ class NewSleep(Value):
 
 
 class JournalPage(Value):
-    """The entries in an execution's current journal, in the order in which they were recorded."""
+    """The entries in a run's current journal, in the order in which they were recorded."""
 
     entries: tuple[JournalEntry, ...] = ()
     generation: Amount = 0
@@ -199,7 +199,7 @@ RecordStepResult: TypeAlias = StepRecorded
 
 
 class RecordStepArgs(Command[RecordStepResult]):
-    """Record a step's result in the journal. Requires the execution's lease."""
+    """Record a step's result in the journal. Requires the run's lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -253,7 +253,7 @@ class RecordStepArgs(Command[RecordStepResult]):
 
 
 class RecordSleepArgs(Command[RecordStepResult]):
-    """Record a sleep's wake-up time in the journal. Requires the execution's lease."""
+    """Record a sleep's wake-up time in the journal. Requires the run's lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -280,7 +280,7 @@ class RecordSleepArgs(Command[RecordStepResult]):
 
 
 class ReadJournalArgs(Command[JournalPage]):
-    """Read an execution's current journal."""
+    """Read a run's current journal."""
 
     execution_id: ExecutionId
     with_order: bool = False

@@ -30,11 +30,10 @@ SetLaneStateResult: TypeAlias = LaneStateSet | LaneStateUnchanged
 
 
 class SetLaneStateArgs(Command[SetLaneStateResult]):
-    """Set a lane's state. The lane need not contain any executions yet.
+    """Set a lane's state. The lane need not contain any runs yet.
 
     A ``paused`` lane gives no work to workers, a ``draining`` lane accepts no new work, and a ``disabled``
-    lane has both restrictions. In every state, running executions continue and waiting executions stay
-    queued.
+    lane has both restrictions. In every state, running handlers continue and waiting runs stay in the queue.
     """
 
     namespace: Namespace

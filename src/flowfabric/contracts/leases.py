@@ -63,7 +63,7 @@ def _check_journal_formats(formats: frozenset[int]) -> None:
 
 
 class ClaimGrant(Value):
-    """A short-lived permission for one worker to claim an execution."""
+    """A short-lived permission for one worker to claim a run."""
 
     execution_id: ExecutionId
     partition_key: PartitionKey
@@ -82,13 +82,13 @@ class ResumeGrant(ClaimGrant):
 
 
 class ReclaimGrant(ClaimGrant):
-    """A short-lived permission for one worker to take over an execution whose lease has expired."""
+    """A short-lived permission for one worker to take over a run whose lease has expired."""
 
     lane_id: LaneId
 
 
 class ClaimGrantIssued(Outcome, tag="Granted"):
-    """The worker may claim the execution until the grant expires."""
+    """The worker may claim the run until the grant expires."""
 
     execution_id: ExecutionId
 
@@ -99,7 +99,7 @@ IssueClaimGrantResult: TypeAlias = IssueClaimGrantOutcome
 
 
 class IssueClaimGrantArgs(Command[IssueClaimGrantOutcome]):
-    """Reserve one waiting execution for one worker."""
+    """Reserve one waiting run for one worker."""
 
     execution_id: ExecutionId
     lane_id: LaneId
@@ -122,13 +122,13 @@ class IssueClaimGrantArgs(Command[IssueClaimGrantOutcome]):
 
 
 class EligibleExecutions(Value):
-    """Execution ids in the order in which they would be claimed."""
+    """Run ids in the order in which they would be claimed."""
 
     executions: tuple[ExecutionId, ...]
 
 
 class ScanEligibleArgs(Command[EligibleExecutions]):
-    """List the executions in a lane that are waiting for a worker, without reserving any of them."""
+    """List the runs in a lane that are waiting for a worker, without reserving any of them."""
 
     lane_id: LaneId
     partition: Partition | None = None
@@ -139,11 +139,11 @@ class ScanEligibleArgs(Command[EligibleExecutions]):
 
 
 class NoWork(Outcome, tag="NoWork"):
-    """The lane has no execution that this worker can claim."""
+    """The lane has no run that this worker can claim."""
 
 
 class WorkGranted(Outcome, tag="Granted"):
-    """An execution was chosen and reserved for this worker."""
+    """A run was chosen and reserved for this worker."""
 
     grant: ClaimGrant
 
@@ -152,7 +152,7 @@ ClaimForWorkerOutcome: TypeAlias = NoWork | WorkGranted
 
 
 class ClaimForWorkerArgs(Command[ClaimForWorkerOutcome]):
-    """Choose one execution of a lane for a worker and reserve it."""
+    """Choose one run of a lane for a worker and reserve it."""
 
     lane_id: LaneId
     worker_id: WorkerId
@@ -172,7 +172,7 @@ class ClaimForWorkerArgs(Command[ClaimForWorkerOutcome]):
 
 
 class ClaimedExecution(Outcome, tag="Claimed"):
-    """The worker owns a new attempt of the execution."""
+    """The worker owns a new attempt of the run."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -190,7 +190,7 @@ ClaimExecutionResult: TypeAlias = ClaimedExecution
 class ClaimExecutionArgs(Command[ClaimExecutionResult]):
     """Exchange a grant for a lease on a new attempt.
 
-    ``attempt_policy_json`` is the handler's policy, which is stored if the execution has no policy.
+    ``attempt_policy_json`` is the handler's policy, which is stored if the run has no policy.
     """
 
     execution_id: ExecutionId
@@ -237,7 +237,7 @@ class ClaimResumedExecutionArgs(Command[ClaimResumedExecutionResult]):
 
 
 class GrantedAndClaimed(Outcome, tag="Claimed"):
-    """The worker has claimed the execution, and either starts a new attempt or resumes an interrupted one."""
+    """The worker has claimed the run, and either starts a new attempt or resumes an interrupted one."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -254,7 +254,7 @@ IssueGrantAndClaimResult: TypeAlias = GrantedAndClaimed
 
 
 class IssueGrantAndClaimArgs(Command[IssueGrantAndClaimResult]):
-    """Claim a specific execution in one step, without checking the worker's capabilities."""
+    """Claim a specific run in one step, without checking the worker's capabilities."""
 
     execution_id: ExecutionId
     lane_id: LaneId
@@ -274,7 +274,7 @@ class IssueGrantAndClaimArgs(Command[IssueGrantAndClaimResult]):
 
 
 class ClaimedWork(Value):
-    """A claimed execution, with all the data that its handler needs to start."""
+    """A claimed run, with all the data that its handler needs to start."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -339,7 +339,7 @@ class ClaimedWork(Value):
     wait_entry: JournalEntry | None = None
     """The entry that has ended the latest wait, if it was read ahead for the worker in ``cached_by``."""
     lock: str | None = None
-    """The lock that the execution holds."""
+    """The lock that the run holds."""
     state_revision: str = ""
     """The revision of the lock's state, or an empty string if the lock has no state."""
     created_at: TimestampMs = 0
@@ -362,7 +362,7 @@ class ClaimedWork(Value):
     is_masked: bool = False
     """Whether a server has masked secrets in this data. It never does so for a worker."""
     input_binding: InputBinding | None = None
-    """The parameters for which the input was accepted. None if an earlier release accepted it."""
+    """The parameters for which the input was accepted. None if they were not recorded."""
     rollback_cause: RollbackCause | None = None
 
     @property
@@ -389,24 +389,24 @@ class ClaimedWork(Value):
 
 
 class ReadNextClaimArgs(Command[ClaimedWork]):
-    """Read the data that the next claim of an execution would return, for a dry run of its handler.
+    """Read the data that the next claim of a run would return, for a dry run of its handler.
 
-    The execution is not claimed, so the result does not permit any writes.
+    The run is not claimed, so the result does not permit any writes.
     """
 
     execution_id: ExecutionId
 
 
 class ClaimBatchResult(Value):
-    """The executions that the worker claimed. Empty if none were available."""
+    """The runs that the worker claimed. Empty if none were available."""
 
     claims: tuple[ClaimedWork, ...] = ()
 
 
 class ClaimBatchArgs(Command[ClaimBatchResult]):
-    """Claim up to ``limit`` executions from the given lanes.
+    """Claim up to ``limit`` runs from the given lanes.
 
-    The claimed executions may be new, resumed after a wait, or taken over after their lease expired.
+    The claimed runs may be new, resumed after a wait, or taken over after their lease expired.
     """
 
     lanes: Annotated[tuple[LaneId, ...], Meta(min_length=1, max_length=PAGE_ROWS_MAX)]
@@ -499,7 +499,7 @@ ReportStopResult: TypeAlias = StopReported
 class ReportStopArgs(Command[ReportStopResult]):
     """Report whether a handler has stopped running after its lease was taken away.
 
-    The execution's quota slot is freed once the handler has stopped, or once a full lease duration has passed
+    The run's quota slot is freed once the handler has stopped, or once a full lease duration has passed
     without a report.
     """
 
@@ -544,7 +544,7 @@ RevokeLeaseResult: TypeAlias = LeaseWasRevoked | LeaseAlreadyGone
 
 
 class RevokeLeaseArgs(Command[RevokeLeaseResult]):
-    """Revoke an execution's lease. An empty ``expected_lease_id`` matches any lease."""
+    """Revoke a run's lease. An empty ``expected_lease_id`` matches any lease."""
 
     execution_id: ExecutionId
     expected_lease_id: OptionalName | None = None
@@ -563,14 +563,14 @@ class NotReclaimable(Outcome, tag="NotReclaimable"):
 
 
 class ReclaimCapExceeded(Outcome, tag="ReclaimCapExceeded"):
-    """The execution was reclaimed too often and has failed."""
+    """The run was reclaimed too often and has failed."""
 
     execution_id: ExecutionId
     reclaim_count: Amount
 
 
 class ReclaimGranted(Outcome, tag="Granted"):
-    """The worker may reclaim the execution until the grant expires."""
+    """The worker may reclaim the run until the grant expires."""
 
     grant: ReclaimGrant
 
@@ -581,7 +581,7 @@ IssueReclaimGrantResult: TypeAlias = IssueReclaimGrantOutcome
 
 
 class IssueReclaimGrantArgs(Command[IssueReclaimGrantOutcome]):
-    """Reserve an execution with an expired lease, so that one worker can reclaim it."""
+    """Reserve a run with an expired lease, so that one worker can reclaim it."""
 
     execution_id: ExecutionId
     worker_id: WorkerId

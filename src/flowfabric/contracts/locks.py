@@ -12,15 +12,15 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult
 
 
 class LockRequested(Value):
-    """The execution has released its lease, and waits for the lock."""
+    """The run has released its lease, and waits for the lock."""
 
     execution_id: ExecutionId
 
 
 class RequestLockArgs(Command[LockRequested]):
-    """Give a claimed execution the lock that its handler needs, and return it to the queue.
+    """Give a claimed run the lock that its handler needs, and return it to the queue.
 
-    A worker sends this for an execution that was submitted without the handler's code.
+    A worker sends this for a run that was submitted without the handler's code.
     """
 
     execution_id: ExecutionId
@@ -43,7 +43,7 @@ class LockInfo(Value):
 
 
 class ReadLockArgs(Command[LockInfo]):
-    """Read a lock. The state includes the write of every execution that has completed."""
+    """Read a lock. The state includes the write of every run that has completed."""
 
     namespace: Namespace
     lock: Name

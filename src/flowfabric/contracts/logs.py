@@ -84,7 +84,7 @@ class LogRecord(Value):
 
 
 class LogsPage(Value):
-    """A page of an execution's log records, oldest first."""
+    """A page of a run's log records, oldest first."""
 
     logs: tuple[LogRecord, ...]
     dropped: Amount = 0
@@ -93,7 +93,7 @@ class LogsPage(Value):
 
 
 class ReadLogsArgs(Command[LogsPage]):
-    """Read the log records of all attempts of an execution."""
+    """Read the log records of all attempts of a run."""
 
     execution_id: ExecutionId
     level: OptionalName | None = None

@@ -13,11 +13,11 @@ from flowfabric.contracts.limits import NOTES_BYTES_MAX
 
 
 class NotesWritten(Outcome, tag="Written"):
-    """The patch was applied to the execution's notes."""
+    """The patch was applied to the run's notes."""
 
 
 class WriteNotesArgs(Command[NotesWritten]):
-    """Apply a patch to an execution's notes. Requires the execution's lease.
+    """Apply a patch to a run's notes. Requires the run's lease.
 
     If ``journal_name`` is given, the patch is recorded in the journal, so a re-run does not apply it again.
     """
@@ -34,7 +34,7 @@ class WriteNotesArgs(Command[NotesWritten]):
 
 
 class NotesDocument(Value):
-    """The notes of an execution."""
+    """The notes of a run."""
 
     document: bytes
     """The notes, as an encoded JSON object."""
@@ -43,6 +43,6 @@ class NotesDocument(Value):
 
 
 class ReadNotesArgs(Command[NotesDocument]):
-    """Read the notes of an execution."""
+    """Read the notes of a run."""
 
     execution_id: ExecutionId

@@ -14,7 +14,7 @@ from flowfabric.errors import InvalidInput
 
 
 class OverlapAction(Word):
-    """The action of a submission that finds open executions with its lock and kind."""
+    """The action of a submission that finds unfinished runs with its lock and handler."""
 
     QUEUE = "queue"
     """Create an execution that waits for the lock."""

@@ -33,7 +33,7 @@ _U64 = 0xFFFFFFFFFFFFFFFF
 
 
 class PartitionFamily(Word):
-    """The three sets of partitions: for flows, budgets and quotas. Executions use the flow partitions."""
+    """The three sets of partitions: for flows, budgets and quotas. Runs use the flow partitions."""
 
     FLOW = "fp"
     BUDGET = "b"

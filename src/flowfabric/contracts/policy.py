@@ -105,7 +105,7 @@ class RetryPolicy(Value):
 
 
 class TimeoutPolicy(Value):
-    """The time limits for a single attempt and for the whole execution.
+    """The time limits for a single attempt and for the whole run.
 
     In a submission, it replaces both the handler's ``timeout`` and its ``deadline``. None means no limit.
     """
@@ -123,13 +123,13 @@ class SuspensionPolicy(Value):
 
 
 class RoutingRequirements(Value):
-    """The capabilities that a worker needs in order to claim the execution."""
+    """The capabilities that a worker needs in order to claim the run."""
 
     required_capabilities: tuple[str, ...] = ()
 
 
 class StreamPolicy(Value):
-    """The durability and retention of an execution's frame streams."""
+    """The durability and retention of a run's frame streams."""
 
     durability_mode: DurabilityMode = DurabilityMode.BUFFERED
     retention_maxlen: Tally = STREAM_RETENTION_MAXLEN
@@ -142,7 +142,7 @@ class StreamPolicy(Value):
 
 
 class FailureHook(Value):
-    """The handler that is submitted when an execution ends without success."""
+    """The handler that is submitted when a run ends without success."""
 
     kind: Name
     lane_id: LaneId = "default"
@@ -150,7 +150,7 @@ class FailureHook(Value):
 
 
 class ExecutionPolicy(Value, gc=True, weakref=True):
-    """An execution's retry, timeout, routing and spending settings. They override the handler's policy."""
+    """A run's retry, timeout, routing and spending settings. They override the handler's policy."""
 
     priority: Priority = 0
     delay_until: TimestampMs | None = None

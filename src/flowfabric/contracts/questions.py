@@ -69,7 +69,7 @@ class ApprovalRequested(Outcome, tag="Requested"):
 
 
 class RequestApprovalArgs(Command[ApprovalRequested]):
-    """Open an approval, or return the approval that an earlier run of the handler opened.
+    """Open an approval, or return the one that the handler opened before a re-run.
 
     When an answer decides the approval, the engine records the decision in the journal, under the key
     ``journal_name`` and ``journal_ordinal``.

@@ -94,7 +94,7 @@ class QuotaLimitsChanged(Outcome, tag="Changed"):
 
 
 class ChangeQuotaLimitsArgs(Command[QuotaLimitsChanged]):
-    """Override the given limits of a quota policy. Other limits and running executions are unaffected."""
+    """Override the given limits of a quota policy. Other limits and running handlers are unaffected."""
 
     quota_policy_id: QuotaPolicyId
     window_seconds: Amount | None = None
@@ -172,8 +172,8 @@ class QuotaKeyUsage(Value):
 class QuotaKeys(Value):
     """The quota keys that are in use, busiest first.
 
-    Keys are sorted by the number of waiting executions. Ties are broken by the number of running executions,
-    and then by the number of started executions.
+    Keys are sorted by the number of waiting runs. Ties are broken by the number that are running, and then by
+    the number of started runs.
     """
 
     keys: tuple[QuotaKeyUsage, ...]
@@ -187,11 +187,11 @@ class ListQuotaKeysArgs(Command[QuotaKeys]):
 
 
 class AdmissionGranted(Outcome, tag="Admitted"):
-    """The quota policy admitted the execution for one claim."""
+    """The quota policy admitted the run for one claim."""
 
 
 class AlreadyAdmitted(Outcome, tag="AlreadyAdmitted"):
-    """The execution was already admitted for this claim, and was not counted again."""
+    """The run was already admitted for this claim, and was not counted again."""
 
 
 class AdmissionRateExceeded(Outcome, tag="RateExceeded"):
@@ -211,7 +211,7 @@ CheckAdmissionResult: TypeAlias = (
 
 
 class CheckAdmissionArgs(Command[CheckAdmissionResult]):
-    """Admit an execution's next claim if the quota policy has capacity.
+    """Admit a run's next claim if the quota policy has capacity.
 
     The engine always enforces the policy's stored limits. If the command also states limits, they must equal
     either the limits in force or the declared limits (without operator overrides).
@@ -230,14 +230,14 @@ class CheckAdmissionArgs(Command[CheckAdmissionResult]):
 
 
 class AdmissionReleased(Outcome, tag="Released"):
-    """The execution's quota slot was freed. Its admission still counts towards the rate limit."""
+    """The run's quota slot was freed. Its admission still counts towards the rate limit."""
 
 
 ReleaseAdmissionResult: TypeAlias = AdmissionReleased
 
 
 class ReleaseAdmissionArgs(Command[ReleaseAdmissionResult]):
-    """Release an execution's quota slot. The command is idempotent."""
+    """Release a run's quota slot. The command is idempotent."""
 
     quota_policy_id: QuotaPolicyId
     execution_id: ExecutionId
@@ -255,7 +255,7 @@ class QuotaReconciled(Outcome, tag="Reconciled"):
 
 
 class ReconcileQuotaCountersArgs(Command[QuotaReconciled]):
-    """Recount the executions that hold a quota policy's slots, and correct its counter if it is wrong."""
+    """Recount the runs that hold a quota policy's slots, and correct its counter if it is wrong."""
 
     quota_policy_id: QuotaPolicyId
 
@@ -272,11 +272,11 @@ def require_valid_rate(window_seconds: int, max_requests: int) -> None:
 
 
 class QuotaKeyChanged(Outcome, tag="Changed"):
-    """The execution has its new quota key, and is back in its queue."""
+    """The run has its new quota key, and is back in its queue."""
 
 
 class ChangeQuotaKeyArgs(Command[QuotaKeyChanged]):
-    """Set the quota key of an execution whose input was replaced. Requires and releases its lease."""
+    """Set the quota key of a run whose input was replaced. Requires and releases its lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence

@@ -39,14 +39,14 @@ _PAGE = 50
 
 
 class AttemptSummary(Value):
-    """The id and index of an execution's current attempt."""
+    """The id and index of a run's current attempt."""
 
     attempt_id: AttemptId
     attempt_index: AttemptIndex
 
 
 class LeaseSummary(Value):
-    """A summary of an execution's current lease."""
+    """A summary of a run's current lease."""
 
     lease_epoch: LeaseEpoch
     worker_instance_id: WorkerInstanceId
@@ -57,7 +57,7 @@ class LeaseSummary(Value):
 
 
 class ExecutionSnapshot(Value):
-    """A snapshot of an execution's state."""
+    """A snapshot of a run's state."""
 
     execution_id: ExecutionId
     flow_id: FlowId | None = None
@@ -75,20 +75,20 @@ class ExecutionSnapshot(Value):
     total_attempt_count: Amount
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     required_capabilities: tuple[str, ...] = ()
-    """The capabilities that a worker needs in order to claim the execution."""
+    """The capabilities that a worker needs in order to claim the run."""
 
     def __post_init__(self) -> None:
         promote_to_word(self, "blocking_reason", BlockingReason)
 
 
 class DescribeExecutionArgs(Command[ExecutionSnapshot | None]):
-    """Read one execution; ``None`` when it does not exist."""
+    """Read one run; ``None`` when it does not exist."""
 
     execution_id: ExecutionId
 
 
 class ExecutionInfo(Value):
-    """An execution with its full state vector. Its three timestamps are serialised as strings of digits."""
+    """A run with its full state vector. Its three timestamps are serialised as strings of digits."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -106,38 +106,38 @@ class ExecutionInfo(Value):
 
 
 class ReadExecutionInfoArgs(Command[ExecutionInfo | None]):
-    """Read one execution with its full state; ``None`` when it does not exist."""
+    """Read one run with its full state; ``None`` when it does not exist."""
 
     execution_id: ExecutionId
 
 
 class ReadExecutionStateArgs(Command[PublicState | None]):
-    """Read one execution's public state; ``None`` when it does not exist."""
+    """Read one run's public state; ``None`` when it does not exist."""
 
     execution_id: ExecutionId
 
 
 class StateSummary(Value):
-    """An execution's state vector and the index of its current attempt."""
+    """A run's state vector and the index of its current attempt."""
 
     state_vector: StateVector
     current_attempt_index: AttemptIndex
 
 
 class ReadStateVectorArgs(Command[StateSummary | None]):
-    """Read all components of an execution's state; ``None`` if the execution does not exist."""
+    """Read all components of a run's state; ``None`` if the run does not exist."""
 
     execution_id: ExecutionId
 
 
 class GetExecutionResultArgs(Command[bytes | None]):
-    """Read an execution's result; ``None`` if it has no result or has not finished."""
+    """Read a run's result; ``None`` if it has no result or has not ended."""
 
     execution_id: ExecutionId
 
 
 class ExecutionContext(Value):
-    """The input, kind and tags that are passed to an execution's handler."""
+    """A run's input, handler name and tags, as its handler gets them."""
 
     input_payload: bytes
     execution_kind: str
@@ -145,7 +145,7 @@ class ExecutionContext(Value):
 
 
 class ReadExecutionContextArgs(Command[ExecutionContext]):
-    """Read the input, kind and tags that are passed to an execution's handler."""
+    """Read a run's input, handler name and tags, as its handler gets them."""
 
     execution_id: ExecutionId
 
@@ -157,31 +157,31 @@ class ReadCurrentAttemptIndexArgs(Command[int]):
 
 
 class ReadTotalAttemptCountArgs(Command[int]):
-    """Read how many attempts an execution has had."""
+    """Read how many attempts a run has had."""
 
     execution_id: ExecutionId
 
 
 class GetExecutionNamespaceArgs(Command[str | None]):
-    """Read the namespace of an execution; ``None`` when it does not exist."""
+    """Read the namespace of a run; ``None`` when it does not exist."""
 
     execution_id: ExecutionId
 
 
 class ResolveExecutionFlowIdArgs(Command[str | None]):
-    """Read the id of an execution's flow; ``None`` if the execution is not in a flow or does not exist."""
+    """Read the id of a run's flow; ``None`` if the run is not in a flow or does not exist."""
 
     execution_id: ExecutionId
 
 
 class ExecCoreFields(Value):
-    """Selected fields of an execution as text. Unset and unknown fields are ``None``."""
+    """Selected fields of a run as text. Unset and unknown fields are ``None``."""
 
     fields: dict[str, str | None]
 
 
 class ReadExecCoreFieldsArgs(Command[ExecCoreFields | None]):
-    """Read selected fields of an execution by name; ``None`` if the execution does not exist."""
+    """Read selected fields of a run by name; ``None`` if the run does not exist."""
 
     execution_id: ExecutionId
     fields: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=EXEC_CORE_FIELDS_MAX)]
@@ -191,7 +191,7 @@ class ReadExecCoreFieldsArgs(Command[ExecCoreFields | None]):
 
 
 class ListExecutionsPage(Value):
-    """A page of execution ids.
+    """A page of run ids.
 
     The ids of a single partition are sorted as text. A list across all partitions follows the store's key
     order.
@@ -202,7 +202,7 @@ class ListExecutionsPage(Value):
 
 
 class ListExecutionsArgs(Command[ListExecutionsPage]):
-    """List execution ids, in one partition or in all partitions."""
+    """List run ids, in one partition or in all partitions."""
 
     partition: PartitionIndex | None = None
     cursor: ExecutionId | None = None
@@ -213,7 +213,7 @@ class ListExecutionsArgs(Command[ListExecutionsPage]):
 
 
 class ExecutionSummary(Value):
-    """A summary of an execution for lists. ``created_at`` is serialised as a string of digits."""
+    """A summary of a run for lists. ``created_at`` is serialised as a string of digits."""
 
     execution_id: ExecutionId
     namespace: Namespace
@@ -252,7 +252,7 @@ class FindIdsArgs(Command[tuple[ExecutionId, ...]]):
 
 
 class ListExecutionsResult(Value):
-    """A page of execution summaries. The cursor is opaque."""
+    """A page of run summaries. The cursor is opaque."""
 
     executions: tuple[ExecutionSummary, ...]
     total_returned: Amount
@@ -262,12 +262,12 @@ class ListExecutionsResult(Value):
 
 
 class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
-    """List summaries of the executions that match a filter.
+    """List summaries of the runs that match a filter.
 
-    Without a state filter, the newest executions come first. With a state filter, unfinished executions are
-    listed in queue order (the order in which they will be processed), and finished executions by end time,
-    latest first. One call scans at most about 3,000 executions, so a page for a rarely used lane may be short
-    or empty and still have a cursor.
+    Without a state filter, the newest runs come first. With a state filter, unfinished runs are listed in
+    queue order (the order in which they will be processed), and ended runs by end time, latest first. One
+    call scans at most about 3,000 runs, so a page for a rarely used lane may be short or empty and still have
+    a cursor.
     """
 
     lane_id: LaneId | None = None
@@ -288,7 +288,7 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
 
 
 class SuspendedExecutionEntry(Value):
-    """A suspended execution. ``suspended_at_ms`` holds its deadline, or 9999999999999 if it has none."""
+    """A suspended run. ``suspended_at_ms`` holds its deadline, or 9999999999999 if it has none."""
 
     execution_id: ExecutionId
     suspended_at_ms: TimestampMs
@@ -296,14 +296,14 @@ class SuspendedExecutionEntry(Value):
 
 
 class ListSuspendedPage(Value):
-    """A page of suspended executions, earliest deadline first."""
+    """A page of suspended runs, earliest deadline first."""
 
     entries: tuple[SuspendedExecutionEntry, ...]
     next_cursor: ExecutionId | None = None
 
 
 class ListSuspendedArgs(Command[ListSuspendedPage]):
-    """List suspended executions, in one partition or in all partitions."""
+    """List suspended runs, in one partition or in all partitions."""
 
     partition: PartitionIndex | None = None
     cursor: ExecutionId | None = None
@@ -326,7 +326,7 @@ class ListLanesPage(Value):
 
 
 class ListLanesArgs(Command[ListLanesPage]):
-    """List the lanes that contain executions, finished or not, or whose state an operator has set."""
+    """List the lanes that contain runs, ended or not, or whose state an operator has set."""
 
     cursor: LaneId | None = None
     limit: PageLimit = _PAGE
@@ -336,7 +336,7 @@ class ListLanesArgs(Command[ListLanesPage]):
 
 
 class ExpiredLeaseEntry(Value):
-    """An expired lease whose execution has not been reclaimed yet."""
+    """An expired lease whose run has not been reclaimed yet."""
 
     execution_id: ExecutionId
     lease_id: LeaseId
@@ -354,7 +354,7 @@ class ListExpiredLeasesPage(Value):
 
 
 class ListExpiredLeasesArgs(Command[ListExpiredLeasesPage]):
-    """List expired leases whose executions have not been reclaimed yet."""
+    """List expired leases whose runs have not been reclaimed yet."""
 
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=EXPIRED_LEASES_PAGE_MAX)] = PAGE_ROWS_MAX

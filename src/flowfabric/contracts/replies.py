@@ -49,11 +49,11 @@ class AwaitedValue(Value):
 
 
 class ReplyWritten(Outcome, tag="Written"):
-    """The request has an answer, or the execution has no such request."""
+    """The request has an answer, or the run has no such request."""
 
 
 class WriteReplyArgs(Command[ReplyWritten]):
-    """Answer a request, unless it has an answer already. Requires the execution's lease."""
+    """Answer a request, unless it has an answer already. Requires the run's lease."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -76,7 +76,7 @@ class ReadReplyArgs(Command[ReplyView]):
 
 
 class ReadNoteArgs(Command[ReplyView]):
-    """Read one note. It is unanswered if the execution has ended without it."""
+    """Read one note. It is unanswered if the run has ended without it."""
 
     execution_id: ExecutionId
     name: Name

@@ -12,7 +12,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX, RETENTION_MS
 
 
 class RetentionTrimmed(Outcome, tag="Trimmed"):
-    """The number of executions, flows and events that one retention pass deleted."""
+    """The number of runs, flows and events that one retention pass deleted."""
 
     executions: Amount
     """The number of executions deleted, including flow members."""
@@ -23,7 +23,7 @@ class RetentionTrimmed(Outcome, tag="Trimmed"):
 
 
 class TrimRetentionArgs(Command[RetentionTrimmed]):
-    """Delete old events, and the finished executions and flows whose retention has expired, oldest first.
+    """Delete old events, and the ended runs and flows whose retention has expired, oldest first.
 
     The command affects all namespaces, so it is rejected for a caller that is bound to one namespace.
     """

@@ -21,7 +21,7 @@ from flowfabric.contracts.states import TerminalOutcome
 
 
 class RollbackInfo(Value):
-    """The progress of an execution's rollback."""
+    """The progress of a run's rollback."""
 
     outcome: TerminalOutcome
     """The outcome that the execution will have once all its compensations have run.
@@ -56,7 +56,7 @@ class RollbackCause(Value):
 class FixResultArgs(Command[RollbackInfo]):
     """Store a handler's result before its ``on_end`` functions run. The caller keeps the lease.
 
-    The fields are those of ``CompleteExecutionArgs``, which later ends the execution with these values.
+    The fields are those of ``CompleteExecutionArgs``, which later ends the run with these values.
     """
 
     execution_id: ExecutionId
@@ -76,7 +76,7 @@ class RollbackBegun(Outcome, tag="Begun"):
 
 
 class RollbackNotPending(Outcome, tag="NotPending"):
-    """Nothing was changed, because no rollback is waiting for the execution's handler to stop."""
+    """Nothing was changed, because no rollback is waiting for the run's handler to stop."""
 
 
 BeginRollbackResult: TypeAlias = RollbackBegun | RollbackNotPending
@@ -96,8 +96,8 @@ class CompensationClaimed(Outcome, tag="Claimed"):
 class CompensationLeft(Outcome, tag="Left"):
     """The caller must skip the compensation.
 
-    This happens if another execution that shares the step (a fork or the original) still depends on the
-    step's effect or has already undone it. It also happens if the caller's execution is not rolling back.
+    This happens if another run that shares the step (a fork or the original) still depends on the step's
+    effect or has already undone it. It also happens if the caller's run is not rolling back.
     """
 
 
@@ -105,7 +105,7 @@ ClaimCompensationResult: TypeAlias = CompensationClaimed | CompensationLeft
 
 
 class ClaimCompensationArgs(Command[ClaimCompensationResult]):
-    """Claim the exclusive right to run a compensation that an execution shares with its forks.
+    """Claim the exclusive right to call a compensation that a run shares with its forks.
 
     Send this command immediately before running the compensation.
     """

@@ -13,7 +13,7 @@ from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 
 
 class NextRound(Value):
-    """The input with which an execution starts again, instead of completing."""
+    """The input with which a run starts again, instead of completing."""
 
     input_payload: Annotated[bytes, Meta(max_length=PAYLOAD_BYTES_MAX)]
     payload_encoding: OptionalName | None = None

@@ -14,7 +14,7 @@ from flowfabric.contracts.steps import RunningStep
 
 
 class RunView(Value):
-    """An execution's status, progress and outcome, as shown to its submitter."""
+    """A run's status, progress and outcome, as shown to its submitter."""
 
     execution_id: ExecutionId
     execution_kind: str
@@ -22,7 +22,7 @@ class RunView(Value):
     current_attempt_index: AttemptIndex
     total_attempt_count: Amount
     generation: Amount
-    """The number of times that the execution has been replayed."""
+    """The number of times that the run has been replayed."""
     result: bytes | None = None
     result_encoding: str | None = None
     failure_reason: str = ""
@@ -32,13 +32,13 @@ class RunView(Value):
     progress_pct: int | None = None
     progress_message: str | None = None
     notes_version: Amount = 0
-    """The number of times that the execution's notes have been written."""
+    """The number of times that the run's notes have been written."""
     completed_at: TimestampMs | None = None
     failure_step: str = ""
     """The step that raised the error, if one did."""
     failure_traceback: str = ""
     input: bytes | None = None
-    """The input as it is stored. Returned for failed and expired executions, or if it was requested."""
+    """The input as it is stored. Returned for failed and expired runs, or if it was requested."""
     input_encoding: str | None = None
     idempotency_key: str | None = None
     tags: dict[str, str] = msgspec.field(default_factory=dict)
@@ -50,15 +50,15 @@ class RunView(Value):
     input_name: str = ""
     """The parameter that a plain input was given for, if it was given by name."""
     superseded_by: ExecutionId | None = None
-    """The execution whose overlap policy ``cancel`` has cancelled this one."""
+    """The run whose overlap policy ``cancel`` has cancelled this one."""
     needed_lock: str | None = None
-    """The lock without which the execution cannot run, until it has ended."""
+    """The lock without which the run cannot proceed, until it has ended."""
     input_binding: InputBinding | None = None
-    """The parameters for which the input was accepted. None if an earlier release accepted it."""
+    """The parameters for which the input was accepted. None if they were not recorded."""
 
 
 class ReadRunArgs(Command[RunView]):
-    """Read an execution's status and, once it has ended, its outcome."""
+    """Read a run's status and, once it has ended, its outcome."""
 
     execution_id: ExecutionId
     with_input: bool = False
@@ -67,7 +67,7 @@ class ReadRunArgs(Command[RunView]):
 
 
 class FindRunArgs(Command[str]):
-    """Find the id of the execution that was submitted with a given idempotency key."""
+    """Find the id of the run that was submitted with a given idempotency key."""
 
     namespace: Namespace
     idempotency_key: Name

@@ -133,7 +133,7 @@ class ScheduleTiming(Value):
 
 
 class ScheduledRun(Value):
-    """An execution that a schedule has submitted."""
+    """A run that a schedule has submitted."""
 
     execution_id: ExecutionId
     scheduled_at: TimestampMs
@@ -295,7 +295,7 @@ class RemoveScheduleOverridesArgs(Command[OverridesRemoved]):
 
 
 class PauseScheduleArgs(Command[ScheduleUpdated]):
-    """Pause a schedule so that it stops submitting executions.
+    """Pause a schedule so that it stops submitting runs.
 
     Any runs that were waiting for an earlier run to end are skipped.
     """
@@ -314,7 +314,7 @@ class ResumeScheduleArgs(Command[ScheduleUpdated]):
 
 
 class DeleteScheduleArgs(Command[ScheduleUpdated]):
-    """Delete a schedule. Executions that it has already submitted continue."""
+    """Delete a schedule. Runs that it has already submitted continue."""
 
     namespace: Namespace
     name: Name

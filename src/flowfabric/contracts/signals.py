@@ -52,7 +52,7 @@ class SignalAccepted(Outcome, tag="Accepted"):
 
 
 class SignalBuffered(Outcome, tag="Buffered"):
-    """The signal was buffered, and will be delivered when the execution suspends on the waitpoint."""
+    """The signal was buffered, and will be delivered when the run suspends on the waitpoint."""
 
     signal_id: SignalId
 
@@ -92,10 +92,10 @@ class DeliverSignalArgs(Command[DeliverSignalResult]):
 
 
 class SendSignalArgs(Command[DeliverSignalResult]):
-    """Send a named signal to an execution.
+    """Send a named signal to a run.
 
-    The signal is delivered to the execution's current wait for that name. If there is no such wait, the
-    signal is buffered for the next one. The idempotency key is valid for as long as the execution is stored.
+    The signal is delivered to the run's current wait for that name. If there is no such wait, the signal is
+    buffered for the next one. The idempotency key is valid for as long as the run is stored.
     """
 
     execution_id: ExecutionId
@@ -155,7 +155,7 @@ class DeliverApprovalSignalArgs(Command[DeliverSignalResult]):
 
 
 class ResumeSignal(Value):
-    """One of the signals that satisfied the execution's resume condition."""
+    """One of the signals that satisfied the run's resume condition."""
 
     signal_id: SignalId
     signal_name: str

@@ -107,7 +107,7 @@ RecordCostResult: TypeAlias = UsageCounted | OverLimit
 
 
 class RecordCostArgs(Command[RecordCostResult]):
-    """Add spending that was not reserved in advance to an execution's costs, even if this exceeds a limit."""
+    """Add spending that was not reserved in advance to a run's costs, even if this exceeds a limit."""
 
     execution_id: ExecutionId
     fence: LeaseFence
@@ -120,7 +120,7 @@ class RecordCostArgs(Command[RecordCostResult]):
 
 
 class Cost(Value):
-    """The amounts that an execution has spent or reserved, across all its attempts and replays."""
+    """The amounts that a run has spent or reserved, across all its attempts and replays."""
 
     own: dict[str, Amount] = msgspec.field(default_factory=dict)
     tree: dict[str, Amount] = msgspec.field(default_factory=dict)
@@ -131,13 +131,13 @@ class Cost(Value):
 
 
 class ReadCostArgs(Command[Cost]):
-    """Read the amounts that an execution has spent or reserved."""
+    """Read the amounts that a run has spent or reserved."""
 
     execution_id: ExecutionId
 
 
 class CostsPage(Value):
-    """The costs of up to 3,000 selected executions."""
+    """The costs of up to 3,000 selected runs."""
 
     costs: dict[str, dict[str, Amount]]
     """The amounts by tag value and dimension. The empty string stands for executions without the tag."""
@@ -146,10 +146,10 @@ class CostsPage(Value):
 
 
 class SumCostsArgs(Command[CostsPage]):
-    """Add up the amounts that the executions matching a filter have spent or reserved, by a tag's value.
+    """Add up the amounts that the runs matching a filter have spent or reserved, by a tag's value.
 
-    The costs of descendants count once, under the topmost selected execution. If the result has a cursor, the
-    sums are partial. Repeat the command with each returned cursor, and add up the amounts.
+    The costs of descendants count once, under the topmost selected run. If the result has a cursor, the sums
+    are partial. Repeat the command with each returned cursor, and add up the amounts.
     """
 
     by: TagKey

@@ -26,7 +26,7 @@ def normal_word(text: str) -> str:
 
 
 class LifecyclePhase(Word):
-    """The phase of an execution's lifecycle."""
+    """The phase of a run's lifecycle."""
 
     SUBMITTED = "submitted"
     RUNNABLE = "runnable"
@@ -36,7 +36,7 @@ class LifecyclePhase(Word):
 
 
 class OwnershipState(Word):
-    """Whether an execution is leased to a worker, and the state of that lease."""
+    """Whether a run is leased to a worker, and the state of that lease."""
 
     UNOWNED = "unowned"
     LEASED = "leased"
@@ -45,7 +45,7 @@ class OwnershipState(Word):
 
 
 class EligibilityState(Word):
-    """Whether a worker may claim the execution now."""
+    """Whether a worker may claim the run now."""
 
     ELIGIBLE_NOW = "eligible_now"
     NOT_ELIGIBLE_UNTIL_TIME = "not_eligible_until_time"
@@ -60,7 +60,7 @@ class EligibilityState(Word):
 
 
 class BlockingReason(Word):
-    """The reason why an execution is waiting."""
+    """The reason why a run is waiting."""
 
     NONE = "none"
     WAITING_FOR_WORKER = "waiting_for_worker"
@@ -83,7 +83,7 @@ class BlockingReason(Word):
 
 
 class TerminalOutcome(Word):
-    """How an execution ended."""
+    """How a run ended."""
 
     NONE = "none"
     SUCCESS = "success"
@@ -94,7 +94,7 @@ class TerminalOutcome(Word):
 
 
 class AttemptState(Word):
-    """The state of an execution's current attempt, or the kind of attempt that its next claim starts."""
+    """The state of a run's current attempt, or the kind of attempt that its next claim starts."""
 
     NONE = "none"
     PENDING_FIRST_ATTEMPT = "pending_first_attempt"
@@ -128,7 +128,7 @@ class AttemptType(Word):
 
 
 class PublicState(Word):
-    """The execution state shown to users, which is derived from the other fields of ``StateVector``."""
+    """The state of a run as shown to users, which is derived from the other fields of ``StateVector``."""
 
     WAITING = "waiting"
     DELAYED = "delayed"
@@ -169,7 +169,7 @@ class WaitpointState(Word):
 
 
 class StateVector(Value):
-    """The complete state of an execution at one moment, as seven separate components."""
+    """The complete state of a run at one moment, as seven separate components."""
 
     lifecycle_phase: LifecyclePhase
     ownership_state: OwnershipState

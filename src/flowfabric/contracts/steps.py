@@ -62,7 +62,7 @@ class RecordedSteps(Value):
 
 
 class ReadStepsArgs(Command[RecordedSteps]):
-    """Read the steps in an execution's current journal, with their durations and results."""
+    """Read the steps in a run's current journal, with their durations and results."""
 
     execution_id: ExecutionId
     order: StepOrder = StepOrder.RECORDED

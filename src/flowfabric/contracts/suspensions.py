@@ -78,7 +78,7 @@ class SuspensionRequester(Word):
 
 
 class ResumeTarget(Word):
-    """The lifecycle phase that an execution enters when it is resumed."""
+    """The lifecycle phase that a run enters when it is resumed."""
 
     RUNNABLE = "Runnable"
 
@@ -160,14 +160,14 @@ class SuspendOutcomeDetails(Value):
 
 
 class ExecutionSuspended(Outcome, tag="Suspended"):
-    """The execution is suspended and its lease is released."""
+    """The run is suspended and its lease is released."""
 
     details: SuspendOutcomeDetails
     handle: Handle
 
 
 class SuspendAlreadySatisfied(Outcome, tag="AlreadySatisfied"):
-    """Buffered signals already met the condition, so the execution is not suspended and keeps its lease."""
+    """Buffered signals already met the condition, so the run is not suspended and keeps its lease."""
 
     details: SuspendOutcomeDetails
 
@@ -177,7 +177,7 @@ SuspendExecutionResult: TypeAlias = SuspendOutcome
 
 
 class SuspendExecutionArgs(Command[SuspendOutcome]):
-    """Suspend an execution, releasing its lease until a signal, an operator or a timeout resumes it.
+    """Suspend a run, releasing its lease until a signal, an operator or a timeout resumes it.
 
     The first waitpoint is the primary waitpoint. ``SuspendArgs`` is an alias of this command, used by callers
     that hold a handle instead of a fence.
@@ -289,7 +289,7 @@ def _invalid_input(field: str, rule: str) -> InvalidInput:
 
 
 class ResumeTrigger(Word):
-    """The cause of a suspended execution being resumed."""
+    """The cause of a suspended run being resumed."""
 
     SIGNAL = "signal"
     OPERATOR = "operator"
@@ -297,7 +297,7 @@ class ResumeTrigger(Word):
 
 
 class ExecutionResumed(Outcome, tag="Resumed"):
-    """The execution was resumed. The next worker to claim it continues the same attempt."""
+    """The run was resumed. The next worker to claim it continues the same attempt."""
 
     public_state: PublicState
 
@@ -306,7 +306,7 @@ ResumeExecutionResult: TypeAlias = ExecutionResumed
 
 
 class ResumeExecutionArgs(Command[ResumeExecutionResult]):
-    """Resume a suspended execution without sending a signal."""
+    """Resume a suspended run without sending a signal."""
 
     execution_id: ExecutionId
     trigger_type: ResumeTrigger = ResumeTrigger.SIGNAL
@@ -354,7 +354,7 @@ CloseWaitpointResult: TypeAlias = WaitpointWasClosed
 
 
 class CloseWaitpointArgs(Command[CloseWaitpointResult]):
-    """Close a waitpoint. The execution id is needed to locate the waitpoint in the store."""
+    """Close a waitpoint. The run id is needed to locate the waitpoint in the store."""
 
     execution_id: ExecutionId
     waitpoint_id: WaitpointId
@@ -398,7 +398,7 @@ class PendingWaitpointInfo(Value):
 
 
 class KeptSignal(Value):
-    """A signal buffered in the execution's mailbox because no wait has consumed it yet."""
+    """A signal buffered in the run's mailbox because no wait has consumed it yet."""
 
     sequence: Amount
     signal_id: SignalId
@@ -416,7 +416,7 @@ class ListPendingWaitpointsResult(Value):
 
 
 class ListPendingWaitpointsArgs(Command[ListPendingWaitpointsResult]):
-    """List the pending and the active waitpoints of an execution."""
+    """List the pending and the active waitpoints of a run."""
 
     execution_id: ExecutionId
     after: WaitpointId | None = None

@@ -15,7 +15,7 @@ ENGINE_TAG_PREFIX: Final = "flowfabric."
 
 
 class WriteTagsArgs(Command[TagsSet]):
-    """Add or replace tags on an execution. Requires the execution's lease.
+    """Add or replace tags on a run. Requires the run's lease.
 
     If ``journal_name`` is given, the change is recorded in the journal, so a re-run does not apply it again.
     """

@@ -18,15 +18,15 @@ OTHER_KINDS: Final = "OTHER"
 
 
 class TallyGrouping(Word):
-    """The field by which the counts of completed and failed executions are grouped."""
+    """The field by which the counts of completed and failed runs are grouped."""
 
     LANE = "lane"
 
 
 class TallyPoint(Value):
-    """The numbers of executions that completed and failed in the interval that starts at ``at``.
+    """The numbers of runs that completed and failed in the interval that starts at ``at``.
 
-    Expired executions are counted as failed.
+    Expired runs are counted as failed.
     """
 
     at: TimestampMs
@@ -38,7 +38,7 @@ class TallyPoint(Value):
 
 
 class TallySeries(Value):
-    """A time series of the intervals in which any execution ended, earliest first."""
+    """A time series of the intervals in which any run ended, earliest first."""
 
     points: tuple[TallyPoint, ...]
     since: TimestampMs
@@ -46,9 +46,9 @@ class TallySeries(Value):
 
 
 class ReadTalliesArgs(Command[TallySeries]):
-    """Read the numbers of completed and failed executions over time.
+    """Read the numbers of completed and failed runs over time.
 
-    Executions that other processes finished in the last ten seconds may not be counted yet.
+    Runs that ended in other processes in the last ten seconds may not be counted yet.
     """
 
     since: Since = "1h"
@@ -65,9 +65,9 @@ class Percentiles(Value):
 
 
 class KindFigures(Value):
-    """Statistics of the executions of one kind that completed or failed during a period.
+    """Statistics of the runs of one handler that completed or failed during a period.
 
-    Expired executions are counted as failed. Cancelled and skipped executions are not counted.
+    Expired runs are counted as failed. Cancelled and skipped runs are not counted.
     """
 
     completed: Amount
@@ -81,7 +81,7 @@ class KindFigures(Value):
 
 
 class KindSummary(KindFigures):
-    """The statistics of one kind, with those of the preceding period."""
+    """The statistics of one handler, with those of the preceding period."""
 
     kind: Name
     previous: KindFigures | None
@@ -89,7 +89,7 @@ class KindSummary(KindFigures):
 
 
 class KindsPage(Value):
-    """The kinds that completed or failed in a period or in the preceding period, most frequent first."""
+    """The handlers whose runs completed or failed in a period or the preceding one, most frequent first."""
 
     kinds: tuple[KindSummary, ...]
     since: TimestampMs
@@ -102,11 +102,11 @@ class KindsPage(Value):
 
 
 class ListKindsArgs(Command[KindsPage]):
-    """List execution kinds with their failure rates, waiting times and running times.
+    """List the handlers with their failure rates, waiting times and running times.
 
     The period starts with the hour that contains ``since``, but at most 31 days ago, and ends now. The
-    preceding period lasts as long as the time from ``since`` to now, rounded up to whole hours. Executions
-    that other processes finished in the last ten seconds may not be counted yet.
+    preceding period lasts as long as the time from ``since`` to now, rounded up to whole hours. Runs that
+    ended in other processes in the last ten seconds may not be counted yet.
     """
 
     since: Since = "24h"
@@ -125,7 +125,7 @@ class Intervals(Value):
 
 
 class KindSeries(Value):
-    """The numbers of one kind's runs that completed, and that failed or expired, in each interval."""
+    """The numbers of one handler's runs that completed, and that failed or expired, in each interval."""
 
     kind: Name
     completed: tuple[Amount, ...]
@@ -133,7 +133,7 @@ class KindSeries(Value):
 
 
 class KindHistory(Value):
-    """The ends of runs over time, for each kind that has any."""
+    """The ends of runs over time, for each handler that has any."""
 
     intervals: Intervals
     kinds: tuple[KindSeries, ...]
@@ -142,9 +142,9 @@ class KindHistory(Value):
 
 
 class ReadKindHistoryArgs(Command[KindHistory]):
-    """Read how many runs of each kind completed and failed in each hour or day.
+    """Read how many runs of each handler completed and failed in each hour or day.
 
-    Runs that other processes finished in the last ten seconds may not be counted yet.
+    Runs that ended in other processes in the last ten seconds may not be counted yet.
     """
 
     since: Since = "24h"

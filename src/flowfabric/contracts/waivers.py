@@ -8,7 +8,7 @@ from flowfabric.contracts.states import PublicState
 
 
 class ExecutionWaived(Outcome, tag="Waived"):
-    """The execution is no longer held back, or would not be. Other reasons may still block it."""
+    """The run is no longer held back, or would not be. Other reasons may still block it."""
 
     execution_id: ExecutionId
     public_state: PublicState
@@ -17,9 +17,9 @@ class ExecutionWaived(Outcome, tag="Waived"):
 
 
 class WaiveExecutionArgs(Command[ExecutionWaived]):
-    """Let an execution that only strictness holds back continue at once, as in an ordinary app.
+    """Let a run that only strictness holds back continue at once, as in an ordinary app.
 
-    The waiver lasts as long as the execution's journal.
+    The waiver lasts as long as the run's journal.
     """
 
     execution_id: ExecutionId
@@ -29,7 +29,7 @@ class WaiveExecutionArgs(Command[ExecutionWaived]):
 
 
 class WaiverEffect(Value):
-    """One effect of a bulk waiver, and the number of executions that it applies to."""
+    """One effect of a bulk waiver, and the number of runs that it applies to."""
 
     if_waived: str
     count: Amount

@@ -101,7 +101,7 @@ if TYPE_CHECKING:
 
 
 class Handler(Generic[P, R]):
-    """A function registered to run the executions of one kind. Calling the handler calls the function.
+    """A function that is registered under a handler name. Calling the handler calls the function.
 
     ``R`` is the result type of its runs. For an ``async def``, that is the type of the awaited result.
 
@@ -316,7 +316,7 @@ class BoundCall(Generic[R]):
         """Return the bytes and the encoding of the input, for a submission of ``kind`` if that is given.
 
         Raises:
-            InvalidInput: the call belongs to another kind, or an argument has the wrong type.
+            InvalidInput: the call belongs to another handler, or an argument has the wrong type.
             Unencodable: an argument cannot be stored.
         """
         if kind not in (None, self.handler.kind):

@@ -20,11 +20,11 @@ def Depends(provider: Provider, *, scope: Literal["run", "worker"] = "run") -> A
     Use it as the parameter's default, or as ``Annotated[Pool, Depends(database)]``.
 
     Args:
-        provider: a sync or async function, or a generator that yields the value once and then cleans up.
-            A required ``Task`` or ``SyncTask`` parameter gets the attributes of the running execution.
-        scope: ``run`` creates a value for each run of the handler, and closes it when the handler ends or
-            starts to wait. ``worker`` creates one value for all runs, and closes it when the worker has
-            drained.
+        provider: a sync or async function, or a generator that yields the value once and then cleans up. A
+            required ``Task`` or ``SyncTask`` parameter gets the attributes of the current run.
+        scope: ``run`` creates a value each time the handler starts or is re-run, and closes it when the
+            handler ends or starts to wait. ``worker`` creates one value for all runs, and closes it when the
+            worker has drained.
 
     Raises:
         TypeError: the provider has a required parameter that is neither a dependency nor the task, or would

@@ -11,20 +11,20 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, kw_only=True)
 class Failure(Generic[T]):
-    """How an execution ended without success. It is the input of the handler that ``on_failure=`` names.
+    """How a run ended without success. It is the input of the handler that ``on_failure=`` names.
 
     Attributes:
-        execution_id: the id of the execution that ended.
-        kind: its kind.
+        execution_id: the id of the run that ended.
+        kind: its handler name.
         state: its final state.
         reason: why it failed or was cancelled.
         category: the failure's category, such as ``timeout``, or an empty string.
         step: the name of the step that failed, or an empty string.
         input: its input. The arguments of a bound call are a dict, by name.
-        generation: the number of replays before this ending. If ``RunView.generation`` is higher, the
-            execution has been replayed since.
-        ended_at: when it ended. This and ``generation`` are None if an earlier release recorded the ending.
-        superseded_by: the id of the execution whose ``overlap="cancel"`` cancelled this one, or None.
+        generation: the number of replays before this ending. If ``RunView.generation`` is higher, the run has
+            been replayed since.
+        ended_at: when it ended. This and ``generation`` are None if they were not recorded.
+        superseded_by: the id of the run whose ``overlap="cancel"`` cancelled this one, or None.
     """
 
     execution_id: str
@@ -41,10 +41,10 @@ class Failure(Generic[T]):
 
 @dataclass(frozen=True, kw_only=True)
 class Ending:
-    """How an execution is about to end. Compensations and ``on_end`` functions read it as ``task.ending``.
+    """How a run is about to end. Compensations and ``on_end`` functions read it as ``task.ending``.
 
     Attributes:
-        state: the state that the execution will have.
+        state: the state that the run will have.
         reason: why it failed or was cancelled, or an empty string.
         category: the failure's category, such as ``timeout``, or an empty string.
         step: the name of the step that failed, or an empty string.

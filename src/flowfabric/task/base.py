@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
 
 class TaskBase(TaskParameter):
-    """The attributes that ``Task`` and ``SyncTask`` share, which describe the running execution.
+    """The attributes that ``Task`` and ``SyncTask`` share, which describe the current run.
 
     Attributes:
-        execution_id: the id of the running execution.
-        tags: the execution's tags.
-        kind: the execution's kind.
-        lane: the lane that the execution was claimed from.
-        lock: the name of the lock that the execution holds, or None.
-        version: the version of the handler that first ran the execution.
+        execution_id: the id of the current run.
+        tags: the run's tags.
+        kind: the handler name.
+        lane: the lane that the run was claimed from.
+        lock: the name of the lock that the run holds, or None.
+        version: the version of the handler with which the run started.
     """
 
     _options = NO_OPTIONS
@@ -49,7 +49,7 @@ class TaskBase(TaskParameter):
 
     @property
     def attempt(self) -> int:
-        """The zero-based index of the attempt.
+        """The index of the attempt, which is 0 for attempt 1.
 
         A retry or a worker crash starts a new attempt. Resuming after a wait does not.
         """
@@ -59,13 +59,13 @@ class TaskBase(TaskParameter):
 
     @property
     def resumed(self) -> bool:
-        """Whether this run continues an attempt that was paused by a wait or by a release of its lease."""
+        """Whether this is a re-run that continues an attempt after a wait or a release of its lease."""
         self._runtime.note_reading(of_run=True, of_lease=True)
         return self._runtime.claim.resumed
 
     @property
     def idempotency_key(self) -> str:
-        """An idempotency key that is the same in every run of this execution.
+        """An idempotency key that stays the same when the handler is re-run.
 
         To give each call to an external service its own key, use ``step_key`` instead.
         """
@@ -85,23 +85,23 @@ class TaskBase(TaskParameter):
 
     @property
     def ending(self) -> Ending | None:
-        """How the execution will end, once its compensations or ``on_end`` functions run. None before."""
+        """How the run will end, once its compensations or ``on_end`` functions run. None before."""
         return self._runtime.ending
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time for which a schedule submitted this execution, in the schedule's time zone.
+        """The time for which a schedule submitted this run, in the schedule's time zone.
 
-        The value is None if the execution was not submitted by a schedule.
+        The value is None if the run was not submitted by a schedule.
         """
         return scheduled_time(self.tags)
 
     @property
     def notes(self) -> dict[str, Any]:
-        """A copy of the execution's current notes.
+        """A copy of the run's current notes.
 
-        In a re-run, the copy includes all notes that earlier runs wrote, even those that the handler writes
-        further on in its code.
+        In a re-run, the copy includes all notes that were written before it, even those that the handler
+        writes further on in its code.
         """
         self._runtime.note_reading(of_run=True, of_lease=True)
         return msgspec.json.decode(self._runtime.notes.document, type=dict[str, Any])

@@ -201,12 +201,12 @@ class Runtime:
 
     @Part
     def state(self) -> RunState:
-        """The state of the execution's lock."""
+        """The state of the run's lock."""
         return RunState(self.journal)
 
     @Part
     def notes(self) -> Notes:
-        """The execution's notes."""
+        """The run's notes."""
         return Notes(self.claim.notes)
 
     @Part

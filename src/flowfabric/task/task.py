@@ -87,7 +87,7 @@ In = TypeVar("In")
 class Task(Claimed):
     """The first argument of an async handler: its API for steps, waits, children and budgets.
 
-    Each run of the handler gets a new ``Task``. ``TaskBase`` has the attributes that describe the execution.
+    Each re-run of the handler gets a new ``Task``. ``TaskBase`` has the attributes that describe the run.
     """
 
     _is_async = True
@@ -121,7 +121,7 @@ class Task(Claimed):
             **kwargs: keyword arguments for the function.
 
         Returns:
-            The recorded result, after a round trip through JSON, so that the first run and re-runs get the
+            The recorded result, after a round trip through JSON, so that the first call and re-runs get the
             same value. It has the type of the function's return annotation, or is plain JSON data if there is
             no annotation that can be resolved.
 
@@ -191,10 +191,10 @@ class Task(Claimed):
     async def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Register a compensation, to be called if the execution fails permanently, is cancelled or expires.
+        """Register a compensation, to be called if the run fails permanently, is cancelled or expires.
 
-        Compensations run before the execution ends, in reverse order, each as a step with ten retries.
-        The registration is stored by the time this method returns.
+        Compensations are called before the run ends, in reverse order, each as a step with ten retries. The
+        registration is stored by the time this method returns.
 
         Args:
             name: the compensation's name. A loop may repeat a name.
@@ -532,8 +532,8 @@ class Task(Claimed):
 
         Args:
             function_or_handler: a function runs on this worker, as one step per item. A handler runs on any
-                worker, as one child execution per item.
-            items: the items, which must be the same in every run. Take them from the input or from a step.
+                worker, as one child run per item.
+            items: the items, which must be the same in every re-run. Take them from the input or from a step.
             concurrency: the maximum number of items processed at once. Unlimited by default.
             return_exceptions: whether to return exceptions in place of results, as in ``gather``.
         """
@@ -626,8 +626,8 @@ class Task(Claimed):
     async def restart(self, value: Any = None, /) -> Result:
         """Start the run again with a new input and an empty journal: ``return await task.restart(value)``.
 
-        To everyone outside, it stays the same open run. The restart happens when the handler returns this
-        call's value. Other branches that are waiting for signals are cancelled, and leave them unread.
+        To everyone outside, it stays the same unfinished run. The restart happens when the handler returns
+        this call's value. Other branches that are waiting for signals are cancelled, and leave them unread.
 
         Args:
             value: the input, as for ``submit``. Use ``handler.bind(...)`` for several arguments.
@@ -737,14 +737,14 @@ class Task(Claimed):
         reason: SuspensionReasonCode = SuspensionReasonCode.WAITING_FOR_SIGNAL,
         name: str = "suspend",
     ) -> tuple[ResumeSignal, ...]:
-        """Suspend the execution until a condition is met. This is the general form of ``wait_for_signal``.
+        """Suspend the run until a condition is met. This is the general form of ``wait_for_signal``.
 
         Args:
-            condition: the condition for resuming the execution.
+            condition: the condition for resuming the run.
             waitpoints: the waitpoints that receive the signals. The first is the primary waitpoint.
             timeout: how long to wait, in seconds or as a timedelta. None waits indefinitely.
             timeout_behavior: the action to take when the timeout expires.
-            resume_policy: how the execution resumes when the condition is met.
+            resume_policy: how the run resumes when the condition is met.
             reason: the suspension reason shown to operators.
             name: the name of this wait in the journal.
 
@@ -842,7 +842,7 @@ class Task(Claimed):
         await reports.emit(self._runtime, frame_type, payload, correlation_id, mode)
 
     async def note(self, /, **notes: Any) -> None:
-        """Update the execution's notes, as in ``task.note(phase="drafting")``.
+        """Update the run's notes, as in ``task.note(phase="drafting")``.
 
         Clients can read the notes with ``Run.notes``, or follow them live. A value of None removes a note,
         and a dict is merged into the existing dict. Notes persist across attempts and waits. Outside steps,
@@ -861,8 +861,8 @@ class Task(Claimed):
         ``task.tags`` already has the tags that the handler sets further on in its code.
 
         Raises:
-            InvalidInput: a value is not a str, the app carries a tag, or the execution would have more than
-                64 tags. Nothing was changed.
+            InvalidInput: a value is not a str, the app carries a tag, or the run would have more than 64
+                tags. Nothing was changed.
         """
         await write_tags(self._runtime, tags)
 
@@ -873,27 +873,27 @@ class Task(Claimed):
     async def state(self, state_type: Any = Any) -> Any: ...
 
     async def state(self, state_type: Any = Any) -> Any:
-        """Return the state of the execution's lock, or None if it has none.
+        """Return the state of the run's lock, or None if it has none.
 
-        Every run gets the same value, including what this run has set. If the state does not fit
-        ``state_type``, the execution is held back.
+        Every re-run gets the same value, including what this run has set. If the state does not fit
+        ``state_type``, the run is held back.
 
         Raises:
-            InvalidInput: the execution has no lock.
+            InvalidInput: the run has no lock.
         """
         return await self._runtime.state.read(state_type)
 
     async def set_state(self, value: Any) -> None:
-        """Replace the state of the execution's lock, if and when the execution completes. None deletes it.
+        """Replace the state of the run's lock, if and when the run completes. None deletes it.
 
         Raises:
-            InvalidInput: the execution has no lock, or the call is inside a step.
+            InvalidInput: the run has no lock, or the call is inside a step.
             Unencodable: the value cannot be stored, or is larger than 1 MiB.
         """
         await self._runtime.state.write(value)
 
     async def progress(self, percent: int | None = None, message: str | None = None) -> None:
-        """Report the execution's progress. If an argument is None, its previously reported value is kept."""
+        """Report the run's progress. If an argument is None, its previously reported value is kept."""
         await reports.progress(self._runtime, percent, message)
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> Reservation:
@@ -908,9 +908,9 @@ class Task(Claimed):
         The block's cost includes the requests of ``http_client`` and ``run_agent`` inside it.
 
         Args:
-            budget: a budget's name or id. By default, the amounts are reserved in each of the execution's
-                budgets that tracks the dimension, such as ``tokens``. The limits of the execution and its
-                ancestors apply in either case.
+            budget: a budget's name or id. By default, the amounts are reserved in each of the run's budgets
+                that tracks the dimension, such as ``tokens``. The limits of the run and its ancestors apply
+                in either case.
             amounts: the maximum cost of the call, by dimension.
 
         Raises:
@@ -931,9 +931,9 @@ class Task(Claimed):
         it again.
 
         Args:
-            budget: a budget's name or id. By default, the usage is charged to each of the execution's budgets
-                that tracks the dimension, such as ``tokens``. The limits of the execution and its ancestors
-                apply in either case.
+            budget: a budget's name or id. By default, the usage is charged to each of the run's budgets that
+                tracks the dimension, such as ``tokens``. The limits of the run and its ancestors apply in
+                either case.
             *others: more budgets to charge. All are charged before any of them can stop the handler.
             amounts: the amounts spent, by dimension.
 
@@ -942,9 +942,8 @@ class Task(Claimed):
 
         Raises:
             BudgetExceeded: a hard limit is exceeded, so the handler should stop spending. A step that fails
-                with this error is not retried. The error is not raised for a budget of this execution whose
-                policy is to pause. In that case the current step is recorded, and the next step waits for
-                headroom.
+                with this error is not retried. The error is not raised for a budget of this run whose policy
+                is to pause. In that case the current step is recorded, and the next step waits for headroom.
             BudgetNotFound: the budget does not exist.
         """
         budgets = others if budget is None else (budget, *others)
@@ -982,13 +981,13 @@ class Task(Claimed):
         *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Any]:
-        """Run a handler as a child execution and return its result, without occupying a worker meanwhile.
+        """Submit a child run and return its result, without occupying a worker meanwhile.
 
         The child is submitted once, however often the parent runs. It shares the parent's budgets and
         limits, and is cancelled if the parent is cancelled, fails permanently or expires.
 
         Args:
-            handler: a handler, a bound call, or the kind of a handler that is defined in another program.
+            handler: a handler, a bound call, or the name of a handler that is defined in another program.
             input: the child's input.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
             **options: the options of ``FlowFabric.submit``, except ``idempotency_key`` and ``execution_id``.
@@ -1054,16 +1053,16 @@ class Task(Claimed):
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Coroutine[Any, Any, Run[Any]]:
-        """Submit a child execution as ``call`` does, but do not wait for it.
+        """Submit a child run as ``call`` does, but do not wait for it.
 
         The child keeps running if its parent completes first.
 
         Args:
-            handler: a handler, a bound call, or the kind of a handler that is defined in another program.
+            handler: a handler, a bound call, or the name of a handler that is defined in another program.
             input: the child's input.
             *extra: refused; pass several arguments with ``handler.bind(...)``.
-            detach: whether to make the new execution independent, so that it is not cancelled with this
-                execution and shares none of its budgets or limits.
+            detach: whether to make the new run independent, so that it is not cancelled with this run and
+                shares none of its budgets or limits.
             **options: the same options as for ``call``.
 
         Returns:
@@ -1083,13 +1082,13 @@ class Task(Claimed):
     async def inputs(self, expected: Any = Any) -> dict[str, Any]: ...
 
     async def inputs(self, expected: Any = Any) -> dict[str, Any]:
-        """Return the results of the executions that this execution depends on in its flow.
+        """Return the results of the runs that this run depends on in its flow.
 
         Args:
             expected: the type that every result must have.
 
         Returns:
-            The results of the upstream members that have succeeded, keyed by the ``data_passing_ref`` of
+            The results of the upstream members that have completed, keyed by the ``data_passing_ref`` of
             their edge. An edge without a ``data_passing_ref`` passes no result.
         """
         return await readings.inputs(self._runtime, expected)
@@ -1097,7 +1096,7 @@ class Task(Claimed):
     async def now(self) -> int:
         """Return the store's current time in milliseconds.
 
-        Outside steps, a re-run gets the same value as the first run.
+        Outside steps, a re-run gets the same value as the first call.
         """
         return await readings.now(self._runtime)
 

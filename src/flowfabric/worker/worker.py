@@ -94,7 +94,7 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     worker_id: str = constants.DEFAULT_WORKER_ID
     """The worker's logical name.
 
-    An execution that is reserved for a worker can be claimed by any worker with the same name.
+    A run that is reserved for a worker can be claimed by any worker with the same name.
     """
     lease_ttl_ms: LeaseTtlMs = constants.DEFAULT_LEASE_TTL_S * 1_000
     drain_timeout_s: Annotated[float, Meta(ge=0)] = float(constants.DEFAULT_DRAIN_TIMEOUT_S)
@@ -136,23 +136,23 @@ class WorkerObserver(Protocol):
 
 
 class Worker:
-    """A worker that claims and runs executions from its lanes until it is stopped. It can be run only once.
+    """A worker that claims and handles runs from its lanes until it is stopped. It can be run only once.
 
-    ``async with ff.worker():`` runs the worker in the background. Leaving the block drains it; an
-    exception in the block returns running executions to the queue immediately.
+    ``async with ff.worker():`` runs the worker in the background. Leaving the block drains it; an exception
+    in the block returns its runs to the queue immediately.
 
     Args:
         engine: the engine to claim from and report to.
-        handlers: the handlers to run, by kind.
+        handlers: the handlers to run, by name.
         namespace: the namespace to serve.
         options: the worker's configuration.
         observer: a receiver of worker events, such as reaching capacity.
-        tracing: opens a span around each run of a handler.
+        tracing: opens a span each time a handler starts or is re-run.
         open_engine: opens a second engine on the same store, to renew leases while a handler blocks the
             event loop.
         dependency_overrides: replacement dependency providers, keyed by the provider that they replace.
         dependencies: the dependencies that are opened around every handler.
-        carried: the context variables that are set from each execution's tags.
+        carried: the context variables that are set from each run's tags.
         sweeps_blobs: whether to remove the unreferenced blobs of the engine's ``Offload`` codec once a day.
         store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
         log_policy: the rules for stored log records, if the app has its own.
@@ -277,7 +277,7 @@ class Worker:
         This method is thread-safe.
 
         Args:
-            at_once: return running executions to the queue instead of waiting for their handlers.
+            at_once: return the worker's runs to the queue instead of waiting for their handlers.
         """
         self.deadline.begin(at_once=at_once)
         self._claims.has_ended = True
@@ -294,7 +294,7 @@ class Worker:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any handler is running, not counting those that are waiting for other executions."""
+        """Whether any handler is running, not counting those that are waiting for other runs."""
         return self._slots.taken > self._slots.lingering
 
     @property
@@ -320,10 +320,10 @@ class Worker:
         self._wake.set()
 
     async def run(self) -> None:
-        """Claim and run executions until ``stop`` is called or a limit is reached, then drain.
+        """Claim and run runs until ``stop`` is called or a limit is reached, then drain.
 
         It returns at most 15 seconds after the drain timeout, even if the store does not answer. If this call
-        is cancelled, running executions are returned to the queue immediately.
+        is cancelled, the worker's runs are returned to the queue immediately.
 
         Raises:
             InvalidInput: ``health_listen`` cannot be bound.

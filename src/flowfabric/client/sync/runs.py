@@ -55,7 +55,7 @@ class Run(Twin[AsyncRun[T]]):
 
     @property
     def execution_id(self) -> str:
-        """The execution's id.
+        """The run's id.
 
         If the run was obtained by its idempotency key, the id is available only after one of the run's
         methods, such as ``view``, has been called.
@@ -63,11 +63,11 @@ class Run(Twin[AsyncRun[T]]):
         return self._inner.execution_id
 
     def result(self, timeout: timedelta | float | None = None) -> T:
-        """Wait for the execution to end, and return the handler's result.
+        """Wait for the run to end, and return the handler's result.
 
         Raises:
-            TimeoutError: the timeout expired before the execution ended.
-            RunFailed, RunCancelled, RunExpired, RunSkipped: the execution ended without completing.
+            TimeoutError: the timeout expired before the run ended.
+            RunFailed, RunCancelled, RunExpired, RunSkipped: the run ended without completing.
         """
         return self._portal.call_journalled(lambda: self._inner.result(timeout))
 
@@ -136,7 +136,7 @@ class Run(Twin[AsyncRun[T]]):
         )
 
     def result_of(self, view: RunView) -> T:
-        """Return the handler's result from the view of an execution that has ended."""
+        """Return the handler's result from the view of a run that has ended."""
         return self._inner.result_of(view)
 
     def fork(

@@ -205,7 +205,7 @@ class FlowFabricBackend(BaseTaskBackend):
     def get_result(self, result_id: str) -> base.TaskResult:
         """Return a task's state, errors and return value.
 
-        The result is available until the task's execution is deleted by retention.
+        The result is available until the task's run is deleted by retention.
         """
         ff = self.started()
         try:

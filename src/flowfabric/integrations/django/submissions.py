@@ -87,7 +87,7 @@ def submit(  # type: ignore[misc]
     submitted right after the default database commits, and a crash between the two loses it.
 
     Args:
-        handler: a handler of the backend's app, a call from ``handler.bind(...)``, or the name of a kind.
+        handler: a handler of the backend's app, a call from ``handler.bind(...)``, or a handler name.
         input: the handler's input.
         *extra: refused; pass several arguments with ``handler.bind(...)``.
         backend: the alias of the backend in ``TASKS``.

@@ -73,7 +73,7 @@ async def run_agent(
             unless the error is permanent. A sync handler calls ``asyncio.run(run_agent(...))``.
         agent: an agent with the ``FlowFabricDurability`` capability.
         prompt: the user prompt.
-        reserve_tokens: how many ``tokens`` to reserve in the execution's budgets and limits before each model
+        reserve_tokens: how many ``tokens`` to reserve in the run's budgets and limits before each model
             request. The response's usage counts with or without it. The reserved amount counts instead if the
             request is interrupted or the response reports no usage.
         approval: options for ``Task.approve_call``, such as ``of``, ``timeout`` and ``editable``.

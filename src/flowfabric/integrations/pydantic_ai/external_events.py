@@ -76,7 +76,7 @@ async def resolve_external_event(ff: FlowFabric, token: str, payload: object) ->
     """Answer an agent's wait for an external event. The answer is stored by the time this returns.
 
     Args:
-        ff: an app that uses the execution's store, in any process.
+        ff: an app that uses the run's store, in any process.
         token: the resume token that was passed to ``ask`` or to a ``HandleDeferredToolCalls`` handler.
         payload: any value that Pydantic can serialise as JSON, such as ``DeferredToolResults``.
 

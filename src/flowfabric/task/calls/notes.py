@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 async def write_notes(runtime: Runtime, notes: dict[str, Any]) -> None:
-    """Update the execution's notes."""
+    """Update the run's notes."""
     patch, _ = encode_value(notes)
 
     async def write(fields: dict[str, Any]) -> None:

@@ -34,7 +34,7 @@ _VARYING: Final = re.compile(
 
 @dataclass(frozen=True)
 class Crash:
-    """The outcome of an execution whose worker crashed once.
+    """The outcome of a run whose worker crashed once.
 
     Attributes:
         place: the crash point, which includes the step's name; ``undisturbed`` for the run without a crash.
@@ -177,19 +177,18 @@ def crash_at_each_step(  # type: ignore[misc]
     """Run a handler without a crash, then once for each point at which its worker can crash.
 
     The crash points lie between each step's effect and its journal entry, and after each journal entry,
-    including those of children. Each execution gets its own simulation, which ends before your loop body
-    runs.
+    including those of children. Each run gets its own simulation, which ends before your loop body runs.
 
     Args:
         ff: your app. Iterate with ``for`` for a ``flowfabric.sync`` app, otherwise with ``async for``.
-        handler: the handler or kind to submit.
+        handler: the handler or handler name to submit.
         input: the handler's input.
         answers: see ``Simulation.answers``.
         now: see ``simulate``.
         url: see ``simulate``.
 
     Raises:
-        Stuck: an execution can never finish.
+        Stuck: a run can never finish.
     """
     app = ff._app if isinstance(ff, sync.FlowFabric) else ff
     start = now or datetime.now(UTC).replace(microsecond=0)
