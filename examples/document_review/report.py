@@ -131,7 +131,7 @@ def checks(facts: Facts) -> dict[str, bool]:
         "the kill hit a running step, which had not been recorded": (
             killed_code == -signal.SIGKILL and _was_hit(facts)
         ),
-        "another worker took that document over as attempt 1": (
+        "another worker took that document over as attempt 2": (
             facts.victim.attempts == 2 and _took_over(facts)
         ),
         "the unauthorised answer was refused and changed nothing": facts.strangers_refused == 1,

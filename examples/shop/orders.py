@@ -1,4 +1,4 @@
-"""Three ways to save an order together with its execution. A real shop needs only the way for its store.
+"""Three ways to save an order together with its run. A real shop needs only the way for its store.
 
 To stay short, each opens a connection and creates the table; keep a pool and use migrations instead.
 """

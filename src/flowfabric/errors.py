@@ -11,7 +11,7 @@ name in snake case, unless the class definition passes ``code=``.
     ├── Contention          a concurrent request won; the same request may succeed later (retryable)
     ├── LimitExceeded       a limit was reached
     ├── Unavailable         this deployment does not support the operation
-    ├── RunEnded            an awaited execution ended without success
+    ├── RunEnded            an awaited run ended without success
     └── StoreError          the store failed
         ├── StoreUnreachable    (retryable)
         │   ├── StoreReadOnly
@@ -214,7 +214,7 @@ class Unavailable(FlowFabricError):
 
 
 class RunEnded(FlowFabricError):
-    """The execution ended without a result. See its failure reason."""
+    """The run ended without a result. See its failure reason."""
 
 
 class StoreError(FlowFabricError):
@@ -281,19 +281,19 @@ class RequestUnanswered(StateRefusal):
 
 
 class RunFailed(RunEnded):
-    """The execution failed. See its failure reason and category for details."""
+    """The run failed. See its failure reason and category for details."""
 
 
 class RunCancelled(RunEnded):
-    """The execution was cancelled. See its cancellation reason for details."""
+    """The run was cancelled. See its cancellation reason for details."""
 
 
 class RunExpired(RunEnded):
-    """The execution ran out of time. Increase its timeout or deadline, or find out why it was slow."""
+    """The run ran out of time. Increase its timeout or deadline, or find out why it was slow."""
 
 
 class RunSkipped(RunEnded):
-    """The execution was skipped because its dependencies cannot succeed. Replay the dependencies first."""
+    """The run was skipped because its dependencies cannot complete. Replay the dependencies first."""
 
 
 class FlowRunFailed(RunEnded):
@@ -316,7 +316,7 @@ class InvalidPolicyJson(InvalidInput):
 
 
 class CapabilityMismatch(InvalidInput):
-    """The worker lacks required capabilities. Claim the execution with a worker that has them."""
+    """The worker lacks required capabilities. Claim the run with a worker that has them."""
 
 
 class PartialFenceTriple(InvalidInput):
@@ -344,7 +344,7 @@ class InvalidGraceMs(InvalidInput):
 
 
 class InvalidBlockingReason(InvalidInput):
-    """This reason cannot block an execution. Use one of the documented blocking reasons."""
+    """This reason cannot block a run. Use one of the documented blocking reasons."""
 
 
 class InvalidQuotaSpec(InvalidInput):
@@ -364,7 +364,7 @@ class MissingToken(InvalidInput):
 
 
 class InvalidWaitpointForExecution(InvalidInput):
-    """The waitpoint belongs to another execution or attempt. Use a waitpoint of this attempt."""
+    """The waitpoint belongs to another run or attempt. Use a waitpoint of this attempt."""
 
 
 class WaitpointNotTokenBound(InvalidInput):
@@ -396,7 +396,7 @@ class InvalidOffset(InvalidInput):
 
 
 class InvalidDependency(InvalidInput):
-    """The dependency is not valid. Specify two executions of the same flow."""
+    """The dependency is not valid. Specify two runs of the same flow."""
 
 
 class PayloadTooLarge(InvalidInput):
@@ -435,7 +435,7 @@ class UnusableConnection(InvalidInput):
 
 
 class ExecutionNotFound(NotFound):
-    """The execution does not exist. Check the id and the namespace."""
+    """The run does not exist. Check the id and the namespace."""
 
     def __init__(self, execution_id: str | None = None, /, **details: object) -> None:
         id_detail = {} if execution_id is None else {"execution_id": execution_id}
@@ -451,7 +451,7 @@ class AttemptNotFound(NotFound):
 
 
 class StreamNotFound(NotFound):
-    """The stream does not exist. Check the execution id and the attempt index."""
+    """The stream does not exist. Check the run id and the attempt index."""
 
 
 class EventsTrimmed(NotFound):
@@ -510,15 +510,15 @@ class CycleDetected(Conflict):
 
 
 class SelfReferencingEdge(Conflict):
-    """An execution cannot depend on itself. Specify two different executions."""
+    """A run cannot depend on itself. Specify two different runs."""
 
 
 class ExecutionAlreadyInFlow(Conflict):
-    """The execution is already a member of a flow. Use that flow instead."""
+    """The run is already a member of a flow. Use that flow instead."""
 
 
 class AlreadyMemberOfDifferentFlow(Conflict):
-    """The execution belongs to another flow. Use the flow named in the error's details."""
+    """The run belongs to another flow. Use the flow named in the error's details."""
 
 
 class BudgetConflict(Conflict):
@@ -537,39 +537,39 @@ class ScheduleConflict(Conflict):
 
 
 class ExecutionNotActive(StateRefusal):
-    """The execution is not running, or has ended. The error's details give its phase and outcome."""
+    """The run is not running, or has ended. The error's details give its phase and outcome."""
 
 
 class StaleLease(StateRefusal):
-    """The lease was replaced by a newer lease. Stop working on the execution; another worker now owns it."""
+    """The lease was replaced by a newer lease. Stop working on the run; another worker now owns it."""
 
 
 class LeaseExpired(StateRefusal):
-    """The lease has expired (only older servers report this). Stop working on the execution."""
+    """The lease has expired (only older servers report this). Stop working on the run."""
 
 
 class LeaseRevoked(StateRefusal):
-    """An operator revoked the lease. Stop working on the execution, which will be reclaimed."""
+    """An operator revoked the lease. Stop working on the run, which will be reclaimed."""
 
 
 class NoActiveLease(StateRefusal):
-    """The execution has no active lease. No action is needed."""
+    """The run has no active lease. No action is needed."""
 
 
 class ExecutionNotEligible(StateRefusal):
-    """The execution is not ready to be claimed by a worker. Check its state to find out why."""
+    """The run is not ready to be claimed by a worker. Check its state to find out why."""
 
 
 class ExecutionNotInEligibleSet(StateRefusal):
-    """The execution is not in its lane's queue. Check that you specified the right lane."""
+    """The run is not in its lane's queue. Check that you specified the right lane."""
 
 
 class AdmissionMissing(StateRefusal):
-    """The quota policy has not admitted this claim. Request admission before claiming the execution."""
+    """The quota policy has not admitted this claim. Request admission before claiming the run."""
 
 
 class GrantAlreadyExists(StateRefusal):
-    """An unused claim grant already exists for this execution. Wait until it is used or expires."""
+    """An unused claim grant already exists for this run. Wait until it is used or expires."""
 
 
 class ExecutionNotReclaimable(StateRefusal):
@@ -577,15 +577,15 @@ class ExecutionNotReclaimable(StateRefusal):
 
 
 class MaxRetriesExhausted(StateRefusal):
-    """The execution reached its reclaim limit and failed. Replay it if it should run again."""
+    """The run reached its reclaim limit and failed. Replay it if it should start again."""
 
 
 class ExecutionNotSuspended(StateRefusal):
-    """The execution is not suspended. There is no need to resume it."""
+    """The run is not suspended. There is no need to resume it."""
 
 
 class AlreadySuspended(StateRefusal):
-    """The execution is already suspended. Resume it first."""
+    """The run is already suspended. Resume it first."""
 
 
 class WaitpointClosed(StateRefusal):
@@ -605,7 +605,7 @@ class PendingWaitpointExpired(StateRefusal):
 
 
 class TargetNotSignalable(StateRefusal):
-    """The execution cannot receive signals. Check whether it has already ended."""
+    """The run cannot receive signals. Check whether it has already ended."""
 
 
 class StreamClosed(StateRefusal):
@@ -621,15 +621,15 @@ class StaleOwnerCannotAppend(StateRefusal):
 
 
 class ExecutionNotTerminal(StateRefusal):
-    """The execution has not ended. Wait for it to end before you replay it."""
+    """The run has not ended. Wait for it to end before you replay it."""
 
 
 class MaxReplaysExhausted(StateRefusal):
-    """The execution has reached its replay limit. Submit the work as a new execution."""
+    """The run has reached its replay limit. Submit the work as a new run."""
 
 
 class ReplayNotAllowed(StateRefusal):
-    """Replaying this execution is not allowed. Submit the work as a new execution."""
+    """Replaying this run is not allowed. Submit the work as a new run."""
 
 
 class FlowAlreadyTerminal(StateRefusal):
@@ -645,23 +645,23 @@ class FlowSealed(StateRefusal):
 
 
 class ExecutionNotInFlow(StateRefusal):
-    """The execution is not in this flow. Check the flow id."""
+    """The run is not in this flow. Check the flow id."""
 
 
 class DepsNotSatisfied(StateRefusal):
-    """The execution has unsatisfied dependencies. Wait for them, or replay those that did not succeed."""
+    """The run has unsatisfied dependencies. Wait for them, or replay those that did not complete."""
 
 
 class NotBlockedByDeps(StateRefusal):
-    """The execution is not blocked by dependencies. No action is needed."""
+    """The run is not blocked by dependencies. No action is needed."""
 
 
 class NotRunnable(StateRefusal):
-    """The execution is not runnable. Check its state to find out why."""
+    """The run is running or suspended. Check its state to find out why."""
 
 
 class Terminal(StateRefusal):
-    """The execution has ended. Replay it if it should run again."""
+    """The run has ended. Replay it if it should start again."""
 
 
 class HmacSecretNotInitialized(StateRefusal):
@@ -676,15 +676,15 @@ class InvalidSecret(StateRefusal):
 
 
 class ExecutionNotLeaseable(Contention):
-    """The execution cannot be leased at the moment. Claim another execution instead."""
+    """The run cannot be leased at the moment. Claim another run instead."""
 
 
 class LeaseConflict(Contention):
-    """Another worker holds the execution's lease. Claim another execution instead."""
+    """Another worker holds the run's lease. Claim another run instead."""
 
 
 class InvalidClaimGrant(Contention):
-    """This worker has no claim grant for the execution. Request a grant first."""
+    """This worker has no claim grant for the run. Request a grant first."""
 
 
 class ClaimGrantExpired(Contention):
@@ -692,15 +692,15 @@ class ClaimGrantExpired(Contention):
 
 
 class UseClaimResumedExecution(Contention):
-    """The execution has an interrupted attempt to resume. Claim it with claim_resumed_execution."""
+    """The run has an interrupted attempt to resume. Claim it with claim_resumed_execution."""
 
 
 class NotAResumedExecution(Contention, code="not_a_resumed_execution"):
-    """The execution has no interrupted attempt to resume. Claim it with claim_execution."""
+    """The run has no interrupted attempt to resume. Claim it with claim_execution."""
 
 
 class NoEligibleExecution(Contention):
-    """No execution is ready to be claimed. Try again later."""
+    """No run is ready to be claimed. Try again later."""
 
 
 class WaitpointPendingUseBufferScript(Contention):
@@ -719,11 +719,11 @@ class StaleGraphRevision(Contention):
 
 
 class FlowTooLarge(LimitExceeded):
-    """The limit on members per flow or edges per execution was reached. Use several smaller flows."""
+    """The limit on members per flow or edges per run was reached. Use several smaller flows."""
 
 
 class SignalLimitExceeded(LimitExceeded):
-    """The execution has received the maximum number of signals. Increase max_signals_per_execution."""
+    """The run has received the maximum number of signals. Increase max_signals_per_execution."""
 
 
 class RateLimitExceeded(LimitExceeded, retryable=True):
@@ -731,7 +731,7 @@ class RateLimitExceeded(LimitExceeded, retryable=True):
 
 
 class ConcurrencyLimitExceeded(LimitExceeded, retryable=True):
-    """The concurrency limit has been reached. Try again when a running execution has ended."""
+    """The concurrency limit has been reached. Try again when another run has ended."""
 
 
 class ResourceExhausted(LimitExceeded, retryable=True):

@@ -250,7 +250,7 @@ async def test_an_unencodable_or_oversized_submission_is_refused(app: FlowFabric
 
 
 async def test_an_option_for_one_execution_is_refused_for_many(app: FlowFabric) -> None:
-    with pytest.raises(TypeError, match="names one execution"):
+    with pytest.raises(TypeError, match="names one run"):
         await app.submit_many("greet", ["a", "b"], execution_id="k")
 
 

@@ -160,7 +160,7 @@ async def test_code_that_skips_a_recorded_call_is_held_back_until_other_code_com
     run = await begin(sim, app_of(order))
     names[0] = "x"
     await sim.advance(HOUR)
-    assert "'a[0]' came next in an earlier run, but this run does not ask for it" in await why(sim, run)
+    assert "'a[0]' came next before, but this re-run does not ask for it" in await why(sim, run)
     assert (await run.state(), did) == ("waiting", ["a", "b"])
     await sim.deploy(app_of(order))
     await run.result()

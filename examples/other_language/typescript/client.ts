@@ -22,7 +22,7 @@ function dataOf<T>({ data, error }: { data?: T; error?: Schemas["Problem"] }): N
   return data;
 }
 
-/** Describe a run. Its kind determines the type of its result. */
+/** Describe a run. Its handler determines the type of its result. */
 function describe(run: Schemas["Run"]): string {
   if (run.public_state !== "completed") return `${run.kind} is ${run.public_state}`;
   switch (run.kind) {

@@ -7,11 +7,11 @@ declare const api: Client<paths>;
 declare const run: components["schemas"]["Run"];
 const params = { path: { id: run.execution_id } };
 
-// @ts-expect-error: there is no such kind
+// @ts-expect-error: there is no such handler
 api.POST("/v1/runs", { body: { kind: "refund" } });
 // @ts-expect-error: the input is missing
 api.POST("/v1/runs", { body: { kind: "order" } });
-// @ts-expect-error: the input is that of another kind
+// @ts-expect-error: the input is that of another handler
 api.POST("/v1/runs", { body: { kind: "label", input: { customer: "acme", items: [] } } });
 // @ts-expect-error: cents is a number
 api.POST("/v1/runs", { body: { kind: "order", input: { customer: "acme", items: [{ name: "lamp", cents: "9" }] } } });

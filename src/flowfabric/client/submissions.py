@@ -576,9 +576,7 @@ def _inherited_fields(options: SubmitOptions, policy: ExecutionPolicy | None) ->
 def require_options_for_many(options: SubmitOptions) -> None:
     """Raise ``TypeError`` if the options of ``submit_many`` include ``execution_id``."""
     if "execution_id" in options:
-        raise TypeError(
-            "submit_many does not accept execution_id, which names one execution; use submit instead"
-        )
+        raise TypeError("submit_many does not accept execution_id, which names one run; use submit instead")
 
 
 def with_ascending_ids(commands: list[CreateExecutionArgs]) -> list[CreateExecutionArgs]:

@@ -124,8 +124,8 @@ OPTIONS: Final = (
         "overlap",
         Flag(
             "--overlap POLICY",
-            "if a run with the same lock and kind is open: queue, skip, cancel, debounce:WAIT[:AT_MOST] or "
-            "batch:SIZE:WITHIN",
+            "if a run with the same lock and handler is unfinished: queue, skip, cancel, "
+            "debounce:WAIT[:AT_MOST] or batch:SIZE:WITHIN",
             "the handler's policy",
         ),
         {"run": "overlap"},

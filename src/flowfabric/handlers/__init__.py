@@ -394,7 +394,7 @@ def require_handler(handler: Any) -> None:
         raise TypeError(f"{handler!r} is one call; pass its handler here, and the calls as the items")
     if not isinstance(handler, (Handler, str)):
         raise TypeError(
-            f"{handler!r} is not a handler: decorate the function with @ff.handler, or pass a kind name"
+            f"{handler!r} is not a handler: decorate the function with @ff.handler, or pass a handler name"
         )
 
 

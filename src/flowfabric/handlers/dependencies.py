@@ -78,7 +78,7 @@ class Dependency:
             if needed is not None and (scope, needed.scope) == ("worker", "run"):
                 raise TypeError(
                     f"{self.name} lives as long as the worker, but depends on {needed.name}, which is "
-                    "closed after each run. Give both dependencies the same scope"
+                    "closed when a handler ends or waits. Give both dependencies the same scope"
                 )
 
     def __repr__(self) -> str:

@@ -87,7 +87,7 @@ class Follower:
             call.error = asyncio.CancelledError()
         is_as_stored = was_cancelled or not call.is_cancelled
         if not is_as_stored:
-            self._require_tolerance(event, "finished in an earlier run, but was cancelled in this run")
+            self._require_tolerance(event, "finished before, but was cancelled in this re-run")
         self._deliver(call, is_as_stored=is_as_stored)
         return True
 
@@ -122,9 +122,9 @@ class Follower:
                 return True
             self._require_tolerance(
                 event,
-                "was cancelled in an earlier run, but not in this run"
+                "was cancelled before, but not in this re-run"
                 if call
-                else "came next in an earlier run, but this run does not ask for it",
+                else "came next before, but this re-run does not ask for it",
             )
             # A deployment may have added calls before the missing event, so let those start first.
             if arrivals.release(unlisted_only=True):
@@ -144,7 +144,7 @@ class Follower:
                     f"the handler does not behave as it did before: {event.key!r} {problem}",
                     "Use steps to read clocks, generate random numbers, query other systems and take "
                     "locks that are shared with other work. Then deploy the corrected code or replay "
-                    "the execution",
+                    "the run",
                 )
             )
 

@@ -64,7 +64,7 @@ class RunState:
         if (lock := self._journal.claim.lock) is None:
             raise InvalidInput(
                 f"task.{method} needs a lock, which protects the state. Give the handler or the submission "
-                "lock=, or use task.note for values that belong to one execution.",
+                "lock=, or use task.note for values that belong to one run.",
                 field="lock",
             )
         return lock
@@ -105,7 +105,7 @@ class RunState:
         if info.state_revision != revision and not is_rollback:
             # The execution has ended elsewhere and the lock has moved on, so this renewal is refused.
             await leased.execute(leased.lease.renewal())
-            leased.hold_back(f"the state of the lock {lock!r} has changed while the execution held the lock")
+            leased.hold_back(f"the state of the lock {lock!r} has changed while the run held the lock")
         return info.state, info.state_encoding
 
     async def copy_to_journal(self) -> None:

@@ -92,7 +92,7 @@ class Publisher:
                 self._settled.add(kind)
         if refusal := next((error for error in results if isinstance(error, errors.InvalidInput)), None):
             log.warning(
-                "a handler declaration was rejected, so executions submitted by name will not get that "
+                "a handler declaration was rejected, so runs submitted by name will not get that "
                 "handler's options: %r",
                 refusal,
             )

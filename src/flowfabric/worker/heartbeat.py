@@ -41,7 +41,7 @@ NOTICE_S: Final = 3.0
 """How long before the timeout in the store a worker reports that a wait for a pool process has moved it."""
 LATE_RENEWAL: Final = (
     "leases could not be renewed in time; the store is slow, or an open transaction has signalled one of "
-    "the running executions"
+    "the leased runs"
 )
 
 

@@ -334,7 +334,7 @@ class Invocation:
                 Rule.CLEANUP.cited(
                     "%s is completing without having reached these recorded steps: %s. Their effects "
                     "are not undone",
-                    "To undo a step only when the execution fails permanently, use task.on_rollback",
+                    "To undo a step only when the run fails permanently, use task.on_rollback",
                 ),
                 claim.execution_id,
                 self._unreached_steps,

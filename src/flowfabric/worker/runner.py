@@ -271,7 +271,7 @@ class Runner:
         handler = self._handlers.get(claim.execution_kind)
         if handler is None:
             known = ", ".join(sorted(self._handlers)) or "none"
-            return HeldBack(f"no handler for kind {claim.execution_kind!r}; there are: {known}")
+            return HeldBack(f"no handler named {claim.execution_kind!r}; there are: {known}")
         if claim.input_name or claim.input_binding != handler.parameters.binding:
             lease.claim = claim = with_current_binding(handler, claim)
         needs_lock = claim.lock is None and (handler.lock is not None or claim.journal_lock is not None)

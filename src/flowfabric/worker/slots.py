@@ -128,8 +128,8 @@ class Slot:
         if self._is_held:
             if self._slots.lent >= LENT_MAX:
                 raise errors.LimitExceeded(
-                    f"{LENT_MAX} handlers of this worker already wait for other executions, which is the "
-                    "limit. Submit such work as a flow, or wait for the executions outside a handler."
+                    f"{LENT_MAX} handlers of this worker already wait for other runs, which is the "
+                    "limit. Submit such work as a flow, or wait for the runs outside a handler."
                 )
             self._is_held = False
             self._slots.lent += 1

@@ -464,7 +464,7 @@ class Worker:
             return "the worker is stopping"
         if self._outage.is_full:
             return "the store is full"
-        return "an execution has to run alone" if isolation_here().is_wanted else None
+        return "a handler has to run alone" if isolation_here().is_wanted else None
 
     def _free_slots(self) -> int:
         """Return how many more handlers may start.

@@ -205,7 +205,7 @@ async def test_a_flow_is_submitted_by_the_commit(app: FlowFabric, party: Party) 
 
 async def test_one_execution_is_named_only_where_one_is_submitted(party: Party) -> None:
     await party.begin()
-    with pytest.raises(TypeError, match="names one execution"):
+    with pytest.raises(TypeError, match="names one run"):
         await party.submit_many("double", [1, 2], execution_id="order-7")
 
 

@@ -308,7 +308,7 @@ class Exchange:
                     "which is not recorded because it may be a credential, and the request no longer "
                     "has that value",
                     "Restore the value, or make the request in a step with an ordinary client and "
-                    "replay the execution from the start",
+                    "replay the run from the start",
                 )
             )
         return await restored(recording, self._credentials)
@@ -339,9 +339,9 @@ class Exchange:
         self._run.hold_back(
             Rule.DETERMINISM.cited(
                 f"the request {self._identity.label!r} goes to another host or path than the one "
-                "that an earlier run has recorded in its place",
+                "that the handler has already recorded in its place",
                 "Restore the address, take its changing parts from the handler's input or from a "
-                "step's result, or replay the execution from the start",
+                "step's result, or replay the run from the start",
             )
         )
 

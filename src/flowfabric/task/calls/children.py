@@ -168,7 +168,7 @@ class FailedChildren(Exception):
         return restored
 
     def __str__(self) -> str:
-        return f"{len(self.args[1])} children have not succeeded"
+        return f"{len(self.args[1])} children have not completed"
 
 
 class Group:
@@ -284,7 +284,7 @@ class Group:
         lock = self._runtime.claim.lock
         if lock and self._submissions.lock_of(self._handler, self._inputs[0], self._options) == lock:
             raise errors.InvalidInput(
-                f"The child {self._kind!r} begins only after this execution has released the lock {lock!r}, "
+                f"The child {self._kind!r} begins only after this run has released the lock {lock!r}, "
                 "so waiting for it would never end. Return without waiting.",
                 field="lock",
             )
@@ -386,7 +386,7 @@ class Group:
         if recorded and is_reordered(recorded, journal.leased.stored_fingerprint(self._fingerprint)):
             journal.leased.hold_back(
                 Rule.DETERMINISM.cited(
-                    f"{name!r} has the same items as in an earlier run, but in another order",
+                    f"{name!r} has the same items as before this re-run, but in another order",
                     "Sort the items, or take them from the handler's input or from a step's result",
                 )
             )
@@ -485,7 +485,7 @@ class Group:
                 correction.refuse_moved_item(self.journal_key)
             raise errors.JournalMismatch(
                 f"{recorded.name!r} had {entry.size} items before, and has {len(self._inputs)} now. The "
-                "items must be the same in every run, so take them from the handler's input or from a "
+                "items must be the same in every re-run, so take them from the handler's input or from a "
                 "step's result.",
                 name=recorded.name,
             )
@@ -554,7 +554,7 @@ class Group:
         """Hold a fork back if a new child would repeat the recorded work of the original's child."""
         if any(role_of(recorded) in _EFFECTS for recorded in await self._journal_of_child()):
             self._runtime.leased.hold_back(
-                f"the original's child {self.entry.first_child_id} has not succeeded, and a new child would "
+                f"the original's child {self.entry.first_child_id} has not completed, and a new child would "
                 "repeat its recorded steps. Replay that child with its journal, or fork from before its "
                 "submission"
             )

@@ -233,7 +233,7 @@ class Group:
         if max(winners) >= len(self._starts):
             self._runtime.leased.hold_back(
                 Rule.NAMES.cited(
-                    f"branch {max(winners)} won {self._path!r} in an earlier run, but the code no "
+                    f"branch {max(winners)} won {self._path!r} before this re-run, but the code no "
                     "longer has that branch",
                     "Raise version=, and keep the old path under `if task.version`",
                 )

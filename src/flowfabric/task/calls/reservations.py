@@ -518,8 +518,7 @@ def exceeded(limit: OverLimit, amount: int, *, is_own: bool) -> errors.BudgetExc
             "around this call or other waiting calls. Reserve either around the work or inside it, not both."
         )
     return errors.BudgetExceeded(
-        f"The limits of {limit.name} leave no room for {wanted}: {used}. Replay the execution with "
-        "higher limits."
+        f"The limits of {limit.name} leave no room for {wanted}: {used}. Replay the run with higher limits."
         if is_own
         else f"The budget {limit.name!r} leaves no room for {wanted}: {used}. {advice}",
         name=limit.name,

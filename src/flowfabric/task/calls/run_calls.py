@@ -255,7 +255,7 @@ class JournalledCalls:
         info = await sender.execute(ReadLockArgs(namespace=sender.namespace, lock=lock))
         if info.holder_id == self._runtime.execution_id:
             raise errors.InvalidInput(
-                f"The run {status.execution_id} begins only after this execution has released the lock "
+                f"The run {status.execution_id} begins only after this run has released the lock "
                 f"{lock!r}, so waiting for it would never end. Return without waiting.",
                 field="lock",
             )

@@ -233,8 +233,8 @@ class GateLog:
         if failure.stored.lost:
             log.warning(
                 Rule.DETERMINISM.cited(
-                    "the %s of step %r is stored without %s; if a later run uses any of the missing "
-                    "data, the execution is held back",
+                    "the %s of step %r is stored without %s; if a re-run uses any of the missing "
+                    "data, the run is held back",
                     "Read such data inside the step",
                 ),
                 type(failure.error).__qualname__,

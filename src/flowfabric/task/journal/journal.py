@@ -216,7 +216,7 @@ class Journal(Entries):
         is_ambiguous = ordinal and not alike and (not is_in_order or stored in self._used_once)
         if is_ambiguous and self.leased.lease.is_open:  # Otherwise the lease refuses the call.
             raise errors.JournalMismatch(
-                f"{name!r} is used in several threads or callbacks, and the next run of the handler may "
+                f"{name!r} is used in several threads or callbacks, and the next re-run of the handler may "
                 "reach them in a different order. Give each use a name of its own, or use task.map.",
                 name=name,
             )

@@ -198,7 +198,7 @@ class Lease:
 
     def _refusal(self) -> LeaseLostInterrupt:
         if self.phase is Phase.HANDING_OVER:
-            return LeaseLostInterrupt("the execution is being handed over to another worker")
+            return LeaseLostInterrupt("the run is being handed over to another worker")
         if self.phase in (Phase.FINISHING, Phase.ENDED):
             return LeaseLostInterrupt("this call was made after the handler had ended")
         return LeaseLostInterrupt("the lease was released or lost before this call was made")

@@ -55,7 +55,7 @@ class Outage:
         if is_news and not isinstance(error, errors.StoreReplaced):
             self._logged_at[type(error)], self._is_logged = now, True
             log.warning(
-                "the store fails to handle requests; work waits until it is back, and no execution has "
+                "the store fails to handle requests; work waits until it is back, and no run has "
                 "failed because of this: %s",
                 error,
                 exc_info=None if isinstance(error, errors.FlowFabricError) else error,

@@ -126,7 +126,7 @@ class Turns:
 
         def before_running() -> None:
             if span and at is None and span[1] != inf:
-                self._hold_back(journal_key, "would run, but an earlier run has finished its turn without it")
+                self._hold_back(journal_key, "would run, but its turn finished without it before this re-run")
 
         return before_running
 

@@ -199,7 +199,7 @@ class Variants:
                 f"the handler's own threads have made calls {name!r} that differ only in: {names}. "
                 "It is unknown which recorded result belongs to which call",
                 "Restore the earlier values, or make the calls with task.map and replay the "
-                "execution from the start",
+                "run from the start",
             )
         )
 

@@ -116,7 +116,7 @@ class JournalGuard:
             return Rule.DETERMINISM.cited(
                 f"{self._shown(journal_key)} has the arguments that {self._shown(other)} was "
                 "recorded with, and the latter now has different arguments",
-                "Make the calls in the same order in every run: sort any set that you iterate "
+                "Make the calls in the same order in every re-run: sort any set that you iterate "
                 "over, and take the items from the handler's input or from a step's result",
             )
         if recorded:
@@ -197,7 +197,7 @@ class JournalGuard:
         self.has_records = False
         log.warning(
             "%s: %s. The new call runs anyway; in a strict app, or if the handler had version= set, the "
-            "execution would be held back",
+            "run would be held back",
             self._leased.lease.claim.execution_id,
             reason,
         )

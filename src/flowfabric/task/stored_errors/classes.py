@@ -264,5 +264,5 @@ def _is_constant(name: str, value: Any) -> bool:
 def _gone(name: ClassName) -> NotStored:
     return NotStored(
         f"the class {name[0]}.{name[1]} of a caught exception does not exist any more; "
-        "keep the old name as an alias until the executions that caught it have ended"
+        "keep the old name as an alias until the runs that caught it have ended"
     )

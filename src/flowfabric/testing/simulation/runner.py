@@ -651,7 +651,7 @@ class Simulation:
             reason = f"waits for signal {', '.join(names)}."
         else:
             explanation = await self.engine.execute(ExplainExecutionArgs(execution_id=identity))
-            reason = "the execution no longer exists." if explanation is None else explanation.sentence
+            reason = "the run no longer exists." if explanation is None else explanation.sentence
         return f"{view.execution_kind} {identity} never ends: {reason}"
 
 
