@@ -55,7 +55,7 @@ from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, 
 from flowfabric.task.journal.step_options import step_options
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import Reservation
-from flowfabric.util.arguments import require_one_input
+from flowfabric.util.arguments import refusal, require_one_input
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -599,7 +599,7 @@ class Task(Claimed):
         return await signal_waits.wait_for_signal(
             self._runtime,
             name,
-            timeout_ms=None if timeout is None else _milliseconds(timeout),
+            timeout_ms=None if timeout is None else _milliseconds(timeout, "timeout"),
             payload_type=payload_type,
             waitpoint=waitpoint,
             reason=reason,
@@ -724,7 +724,7 @@ class Task(Claimed):
             duration: seconds or a timedelta, counted from the first time the handler reaches this call.
             name: the name of this sleep in the journal.
         """
-        await sleeps.sleep(self._runtime, _milliseconds(duration), name)
+        await sleeps.sleep(self._runtime, _milliseconds(duration, "duration"), name)
 
     async def suspend(
         self,
@@ -756,7 +756,7 @@ class Task(Claimed):
             name,
             condition,
             waitpoints,
-            timeout_ms=None if timeout is None else _milliseconds(timeout),
+            timeout_ms=None if timeout is None else _milliseconds(timeout, "timeout"),
             timeout_behavior=timeout_behavior,
             resume_policy=resume_policy,
             reason=reason,
@@ -781,7 +781,7 @@ class Task(Claimed):
         return await create_waitpoint(
             self._runtime,
             key,
-            _milliseconds(expires_in),
+            _milliseconds(expires_in, "expires_in"),
             payload_type,
             is_default=expires_in is DEFAULT_EXPIRY,
         )
@@ -1101,6 +1101,10 @@ class Task(Claimed):
         return await readings.now(self._runtime)
 
 
-def _milliseconds(duration: timedelta | float) -> int:
-    """Convert seconds or a timedelta to milliseconds."""
-    return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)
+def _milliseconds(duration: timedelta | float, name: str) -> int:
+    """Convert a timedelta, or seconds of any numeric type, to milliseconds."""
+    try:
+        return round((duration.total_seconds() if isinstance(duration, timedelta) else duration) * 1_000)
+    except TypeError:
+        wrong = refusal(name, duration, "seconds or a timedelta, such as timedelta(days=3)")
+        raise TypeError(wrong.message) from None

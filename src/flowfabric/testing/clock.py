@@ -41,8 +41,11 @@ class ManualClock:
 
     def advance(self, milliseconds: int) -> int:
         """Move the clock forward and return the new time."""
-        assert milliseconds >= 0, "the clock cannot be advanced by a negative amount"
-        self.now_ms += milliseconds
+        try:
+            assert milliseconds >= 0, "the clock cannot be advanced by a negative amount"
+            self.now_ms += milliseconds
+        except TypeError:
+            raise TypeError(f"advance expected a number of milliseconds, but got {milliseconds!r}") from None
         return self.now_ms
 
     def seconds(self) -> Callable[[], float]:
