@@ -95,7 +95,8 @@ def server_engine(
         from flowfabric.remote import HttpEngine  # noqa: PLC0415 - the HTTP client is an optional dependency
     except ModuleNotFoundError as missing:
         raise StoreUnusable(
-            f"{missing.name} is not installed. Install flowfabric[http] to use a server."
+            f"{missing.name} is not installed. Using a server needs the extra 'http': "
+            "pip install 'httpx>=0.28,<1'"
         ) from missing
     api_token = token or variable("FF_TOKEN")
     return HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)

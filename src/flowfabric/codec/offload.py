@@ -157,7 +157,7 @@ def _open(url: str, options: dict[str, Any]) -> _Place:
         from fsspec.implementations.cached import CachingFileSystem  # noqa: PLC0415
         from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415
     except ImportError as error:
-        raise ImportError("Offload needs fsspec: install flowfabric[offload]") from error
+        raise ImportError("Offload needs the extra 'offload': pip install 'fsspec>=2025.3,<2028'") from error
     outer, root = url_to_fs(url, **options | {"skip_instance_cache": True})
     chain = [outer]
     while isinstance(inner := getattr(chain[-1], "fs", None), AbstractFileSystem):

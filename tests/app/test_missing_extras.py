@@ -1,0 +1,29 @@
+"""The advice for a missing extra names packages that a registry has."""
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+
+
+@pytest.mark.subprocess
+@pytest.mark.parametrize(
+    ("extra", "module", "use"),
+    [
+        ("encrypt", "cryptography", "Encrypt({'k': bytes(32)})"),
+        ("offload", "fsspec", "Offload('memory://blobs')"),
+        ("http", "httpx", "FlowFabric('http://127.0.0.1:0').start()"),
+    ],
+)
+def test_the_advice_installs_the_extras_requirement(extra, module, use):
+    code = (
+        f"import sys; sys.modules[{module!r}] = None; from flowfabric.codec import Encrypt, Offload; "
+        f"from flowfabric.sync import FlowFabric; {use}"
+    )
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    [requirement] = PROJECT["optional-dependencies"][extra]
+    assert f"the extra {extra!r}: pip install '{requirement}'" in ended.stderr.splitlines()[-1]
