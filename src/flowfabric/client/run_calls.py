@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from flowfabric.client.uncommitted import explained, uncommitted
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.reruns.branches import active_branch
 from flowfabric.reruns.calls import current_call
@@ -44,7 +45,8 @@ class Sender:
 
     def execute(self, command: Command[T], *, namespace: str | None = None) -> Awaitable[T]:
         """Execute one command."""
-        return self.engine().execute(command, namespace=namespace or self.namespace)
+        answer = self.engine().execute(command, namespace=namespace or self.namespace)
+        return explained(answer) if uncommitted else answer
 
     def execute_many(self, commands: Sequence[Command[T]]) -> Awaitable[list[T | Exception]]:
         """Execute idempotent commands, and return a result or an exception for each."""

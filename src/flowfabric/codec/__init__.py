@@ -22,6 +22,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from flowfabric.codec.django_models import USE_PRIMARY_KEY
 from flowfabric.codec.encryption import Encrypt as Encrypt
 from flowfabric.codec.errors import Undecodable as Undecodable
 from flowfabric.codec.errors import Unencodable as Unencodable
@@ -503,6 +504,8 @@ def require_result_type(kind: Any, label: str) -> None:
 
 
 def _unusable_type_error(kind: Any, label: str, reason: object) -> Unencodable:
+    if str(reason).endswith(USE_PRIMARY_KEY):
+        return Unencodable(f"{label} cannot be {name_of(kind)}: {reason}")
     return Unencodable(
         f"{label} cannot be {name_of(kind)}: {reason}. Values are stored as JSON: use plain types, "
         "dataclasses, msgspec structs or pydantic models, and give the classes of a union different fields "

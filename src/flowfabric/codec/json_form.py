@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.codec.django_models import django_obstacle
 from flowfabric.codec.errors import Unencodable
 from flowfabric.codec.json_scalars import plain_scalar
 from flowfabric.codec.type_hints import name_of
@@ -164,7 +165,9 @@ def _write_inner(value: Any, *, with_subclasses: bool = False) -> Any:
     if numpy is not None and isinstance(value, numpy.ndarray) and value.dtype.kind in "biufU":
         return value.tolist()
     raise TypeError(
-        f"{name_of(type(value))} has no JSON form; use a dataclass, a msgspec struct or plain values"
+        # A lazy object, such as ``request.user``, gives its model as ``__class__``.
+        django_obstacle(value.__class__)
+        or f"{name_of(type(value))} has no JSON form; use a dataclass, a msgspec struct or plain values"
     )
 
 

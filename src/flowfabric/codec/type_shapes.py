@@ -19,6 +19,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from flowfabric.codec.django_models import django_obstacle
 from flowfabric.codec.json_form import field_keys, has_serializers, is_pydantic
 from flowfabric.codec.json_scalars import is_scalar
 from flowfabric.codec.type_hints import (
@@ -289,7 +290,7 @@ class Shape:
                 return ""
             is_enum = inspect.isclass(self.origin) and issubclass(self.origin, Enum)
             reason = ", because an enum's values must be of one type, str or int" if is_enum else ""
-            return f"{name_of(self.origin)} cannot be read from JSON{reason}"
+            return django_obstacle(self.origin) or f"{name_of(self.origin)} cannot be read from JSON{reason}"
         if self.form is Form.UNION:
             obstacles = [member.obstacle(ancestors) for member in self.arguments]
             return obstacles[0] if all(obstacles) else self._ambiguity()

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Never, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, Never, TypeVar, Unpack, overload
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from flowfabric import sync
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.client.runs import Run
+from flowfabric.client.uncommitted import Uncommitted, advice_for, uncommitted
 from flowfabric.contracts.executions import ExecutionDuplicate
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import require_handler, unbound
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 In = TypeVar("In")
+
+_NEVER_COMMITS: Final = (
+    "The run was submitted in the transaction that wraps this test, which never commits, so it does not "
+    "exist. Mark the test with django_db(transaction=True), or use TransactionTestCase."
+)
 
 
 @overload
@@ -121,6 +127,7 @@ def submit(  # type: ignore[misc]
             return _submit_on_commit(ff, target, value, options)
         with transaction.atomic(using=database):
             run = ff.within(connections[database].connection).submit(handler, input, **options)
+        _uncommitted_names(database).update(filter(None, (run.execution_id, options.get("idempotency_key"))))
         return sync.Run(ff._portal, run)
 
 
@@ -187,7 +194,7 @@ def _submit_on_commit(
     [command] = ff._portal.call(lambda: app._submissions.creations(app.engine, handler, [value], options))
     check_as_stored(ff, command)
     may_get_another_id = command.idempotency_key or command.declared_parts or not is_queued(command.overlap)
-    pending: Run[Any] = _PendingRun(
+    pending: _PendingRun[Any] = _PendingRun(
         app._engine_of_runs,
         None if may_get_another_id else command.execution_id,
         app.namespace,
@@ -195,8 +202,13 @@ def _submit_on_commit(
         handlers=app.handlers,
     )
     run = sync.Run(ff._portal, pending)
+    pending._proposed_id = command.execution_id
+    names = {name for name in (command.execution_id, command.idempotency_key) if name}
+    unsent = _uncommitted_names(DEFAULT_DB_ALIAS)
+    unsent.update(names)
 
     def send() -> None:
+        unsent.difference_update(names)
         outcome = ff.engine.execute(command)
         pending._execution_id = outcome.execution_id
         pending.duplicate = run.duplicate = isinstance(outcome, ExecutionDuplicate)
@@ -205,8 +217,19 @@ def _submit_on_commit(
     return run
 
 
+def _uncommitted_names(database: str) -> set[str]:
+    """Return the set of ids and keys of the transaction in which Django wraps a test, or else a new set."""
+    blocks = connections[database].atomic_blocks
+    test = next((block for block in reversed(blocks) if getattr(block, "_from_testcase", False)), None)
+    if test is None:
+        return set()
+    return uncommitted.setdefault(test, Uncommitted(set(), lambda: test in blocks, _NEVER_COMMITS)).names
+
+
 class _PendingRun(Run[R]):
     """A run whose submission waits for a commit."""
+
+    _proposed_id = ""
 
     def __repr__(self) -> str:
         return f"<Run {self._execution_id or 'that waits for a commit'}>"
@@ -215,8 +238,9 @@ class _PendingRun(Run[R]):
     def execution_id(self) -> str:
         if self._execution_id is None:
             raise RuntimeError(
-                "This run has no id until the transaction has committed, because the submission may get an "
-                "existing run. Use the run after the atomic block, or find it by its idempotency key."
+                advice_for(self._proposed_id)
+                or "This run has no id until the transaction has committed, because the submission may get "
+                "an existing run. Use the run after the atomic block, or find it by its idempotency key."
             )
         return self._execution_id
 
