@@ -118,6 +118,9 @@ class Runs:
     async def replay(self, *, keep_journal: bool = False, trust_journal: bool = False) -> int:
         """Replay the matching runs that have ended, and return how many were replayed.
 
+        By default every step of each run is repeated, including those that send mail or take payments. Pass
+        ``keep_journal=True`` to repeat only the work that has not completed.
+
         Once started, the operation is finished by a worker or the server even if this process dies. Attached
         children are skipped: replay their parents instead.
 

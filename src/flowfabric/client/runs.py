@@ -277,6 +277,9 @@ class Run(Generic[T]):
     ) -> None:
         """Replay a run that has ended, with the same id, idempotency key and parent.
 
+        By default every step runs again, including those that send mail or take payments, and children are
+        submitted again. Pass ``keep_journal=True`` to repeat only the work that has not completed.
+
         Args:
             keep_journal: whether recorded steps return their stored results instead of running again.
             limits: new usage limits, by dimension. The run's earlier usage still counts against them.

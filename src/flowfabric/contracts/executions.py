@@ -477,7 +477,7 @@ ReplayExecutionResult: TypeAlias = ExecutionReplayed
 
 
 class ReplayExecutionArgs(Command[ReplayExecutionResult]):
-    """Replay an ended run, with an empty journal unless it is to be kept or trusted."""
+    """Replay an ended run. Every step runs again, unless the journal is to be kept or trusted."""
 
     execution_id: ExecutionId
     keep_journal: bool = False

@@ -731,7 +731,10 @@ class FlowReplayed(Value):
 
 
 class ReplayFlowArgs(Command[FlowReplayed]):
-    """Replay a flow's failed, expired and skipped members, and the dropped ones that they need, in order."""
+    """Replay a flow's failed, expired and skipped members, and the dropped ones that they need, in order.
+
+    Every step of those members runs again, unless their journals are to be kept or trusted.
+    """
 
     flow_id: FlowId
     keep_journal: bool = False
