@@ -23,6 +23,8 @@ from flowfabric.client.documents import NO_VALUE, given_call, given_json
 from flowfabric.client.flows import Flow, Join, Member, all_of, any_of, quorum
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.contracts.limits import EDGES_PER_REQUEST_MAX, MEMBERS_PER_REQUEST_MAX
+from flowfabric.contracts.member_errors import name_member, with_member
+from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -76,6 +78,12 @@ class FlowDocument(msgspec.Struct, forbid_unknown_fields=True):
     members: dict[str, MemberDocument]
 
 
+class _RawMembers(msgspec.Struct):
+    """A flow document whose members have not been decoded."""
+
+    members: dict[str, msgspec.Raw]
+
+
 def read_flow(data: bytes, creator: str) -> Flow:
     """Parse a JSON flow document into a ``Flow``.
 
@@ -86,7 +94,26 @@ def read_flow(data: bytes, creator: str) -> Flow:
     Raises:
         ValueError: the document is invalid; the message explains why.
     """
-    return build_flow(msgspec.json.decode(data, type=FlowDocument), creator)
+    try:
+        document = msgspec.json.decode(data, type=FlowDocument)
+    except msgspec.ValidationError as error:
+        raise msgspec.ValidationError(with_member(str(error), malformed_member(data, error))) from None
+    return build_flow(document, creator)
+
+
+def malformed_member(data: bytes, error: Exception) -> str:
+    """Return the name of the member at which decoding a document failed, or an empty string.
+
+    The path in msgspec's error omits the keys of objects, so the members are decoded again one by one.
+    """
+    if "members[...]" in str(error):
+        with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+            for name, member in msgspec.json.decode(data, type=_RawMembers).members.items():
+                try:
+                    msgspec.json.decode(member, type=MemberDocument)
+                except msgspec.ValidationError:
+                    return name
+    return ""
 
 
 def build_flow(document: FlowDocument, creator: str) -> Flow:
@@ -103,13 +130,19 @@ def build_flow(document: FlowDocument, creator: str) -> Flow:
     flow = Flow(document.kind)
     for name in _in_order(document.members):
         member = document.members[name]
-        flow.add(
-            member.kind,
-            given_call(given_json(member.input), member.arguments),
-            after=_join(member, flow.members),
-            name=name,
-            **submit_options(document_values(member, "member") | {"creator": creator}),
-        )
+        try:
+            flow.add(
+                member.kind,
+                given_call(given_json(member.input), member.arguments),
+                after=_join(member, flow.members),
+                name=name,
+                **submit_options(document_values(member, "member") | {"creator": creator}),
+            )
+        except InvalidInput as error:
+            name_member(error, name)
+            raise
+        except ValueError as error:
+            raise ValueError(with_member(str(error), name)) from error
     return flow
 
 
@@ -127,8 +160,13 @@ def _in_order(members: dict[str, MemberDocument]) -> Iterator[str]:
         order.done(*ready)
         unmet.difference_update(ready)
     if unmet:
+        # Go upstream to the cause, because the members that follow it are unmet too.
+        name, seen = min(unmet), set()
+        while name not in seen:
+            seen.add(name)
+            name = next((upstream for upstream in members[name].upstreams if upstream in unmet), name)
         raise ValueError(
-            f"member {min(unmet)!r} comes after itself (in a cycle) or after an unknown member; check its "
+            f"member {name!r} comes after itself (in a cycle) or after an unknown member; check its "
             "'after' field"
         )
 

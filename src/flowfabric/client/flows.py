@@ -61,6 +61,7 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.contracts.ids import IdempotencyKey, Name, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.flow_failures import failed_members
@@ -407,7 +408,11 @@ class Flow:
             options = SubmitOptions(
                 **{**part.options, "execution_id": ids[part.member.name], "overlap": "queue"}
             )
-            executions += await submissions.creations(clock, part.member.handler, [part.value], options)
+            try:
+                executions += await submissions.creations(clock, part.member.handler, [part.value], options)
+            except InvalidInput as error:
+                name_member(error, part.member.name)
+                raise
         joins = [(ids[part.member.name], part.join) for part in self._parts if part.join.upstreams]
         command = SubmitFlowArgs(
             flow_id=flow_id,

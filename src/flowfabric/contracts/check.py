@@ -24,6 +24,7 @@ from flowfabric.contracts.ids import (
     TAG_KEY_PATTERN,
     TEXT_PATTERN,
 )
+from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.predicates import hints_of, passes, unwrap
 from flowfabric.errors import InvalidInput, InvalidTagKey
 
@@ -52,8 +53,20 @@ def check(command: Command[Any]) -> None:
         InvalidInput: a check failed. The error names the field, value and rule, but hides bytes and secrets.
     """
     if not passes(command):
-        _check_value(command, type(command), "", is_secret=False)
+        try:
+            _check_value(command, type(command), "", is_secret=False)
+        except InvalidInput as error:
+            name_member(error, _member_at(command, error.field))
+            raise
     command.validate()
+
+
+def _member_at(command: Command[Any], path: str) -> str:
+    """Return the name of the flow member that a field belongs to. The names are not validated yet."""
+    names, found = getattr(command, "member_names", ()), re.match(r"executions\[(\d+)\]", path)
+    if found and isinstance(names, tuple) and int(found[1]) < len(names):
+        return str(names[int(found[1])])
+    return ""
 
 
 def _check_value(value: Any, hint: Any, path: str, *, is_secret: bool) -> Any:

@@ -33,6 +33,7 @@ from flowfabric.contracts.limits import (
     SUBMIT_BYTES_MAX,
     U32_MAX,
 )
+from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.pages import PageLimit, cap_limit
 from flowfabric.contracts.partitions import PartitionIndex
 from flowfabric.contracts.states import PublicState
@@ -443,8 +444,12 @@ class SubmitFlowArgs(Command[SubmitFlowResult]):
         _require_distinct("edges", [edge.edge_id for edge in self.edges])
         _require_distinct("groups", [group.downstream_execution_id for group in self.groups])
         payload_bytes = 0
-        for execution in self.executions:
-            execution.validate()
+        for index, execution in enumerate(self.executions):
+            try:
+                execution.validate()
+            except InvalidInput as error:
+                name_member(error, self.member_names[index] if index < len(self.member_names) else "")
+                raise
             payload_bytes += len(execution.input_payload)
             if execution.idempotency_key:
                 raise InvalidInput(
