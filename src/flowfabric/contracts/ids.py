@@ -151,7 +151,7 @@ class LeaseFence(Value, omit_defaults=True):
 
 
 class ExecutionIdError(InvalidInput):
-    """The execution id is malformed. Pass an id such as {fp:7}:<uuid> exactly as it was returned."""
+    """The run id is malformed. Pass an id such as {fp:7}:<uuid> exactly as it was returned."""
 
 
 class LaneIdError(InvalidInput):

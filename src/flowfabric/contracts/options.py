@@ -134,7 +134,7 @@ OPTIONS: Final = (
         "on_failure",
         "text",
         Flag(
-            "--on-failure KIND",
+            "--on-failure HANDLER",
             "handler to submit if the run ends without success, for example to send an alert",
             "the handler's hook",
         ),
