@@ -87,7 +87,8 @@ class FlowFabric(HandlerRegistry):
             ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or ``off``), or
             else to one day.
         failed_retention: how long to keep failed and expired runs and flows. Defaults to
-            ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days.
+            ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days. It does not
+            apply to flows with an idempotency key, or to their members.
         layers: middleware around the engine, innermost first; see ``flowfabric.engine.layers``.
         token: the API token, used when the URL points to a server. Defaults to ``FF_TOKEN``.
         metrics: the collector of this process's metrics; see ``flowfabric.observability.metrics``.
@@ -749,8 +750,8 @@ class FlowFabric(HandlerRegistry):
             when: the times at which to submit, as a ``Cron`` or an ``Every``.
             handler: a registered handler, a bound call, or the name of a worker's handler.
             input: the input of each scheduled run.
-            **options: the options of ``submit``, except ``execution_id``, ``idempotency_key`` and
-                ``deadline``.
+            **options: the options of ``submit``, except ``execution_id``, ``idempotency_key``,
+                ``key_window``, ``deadline`` and an ``overlap`` other than ``queue``.
 
         Raises:
             ScheduleConflict: outside ``on_start``, a schedule with this name has different declared values.

@@ -302,7 +302,8 @@ class Flow:
             after: the members that must succeed first. ``task.inputs()`` returns their results.
             name: the member's name in this flow. Defaults to its handler name, with a number appended if
                 another member already has that name.
-            **options: see ``SubmitOptions``. ``idempotency_key`` and ``execution_id`` are not allowed.
+            **options: see ``SubmitOptions``. ``idempotency_key``, ``key_window``, ``execution_id`` and an
+                ``overlap`` other than ``queue`` are not allowed.
 
         Raises:
             TypeError: an option is unknown or not allowed, ``handler`` is not a handler, or ``after``

@@ -320,7 +320,7 @@ class Worker:
         self._wake.set()
 
     async def run(self) -> None:
-        """Claim and run runs until ``stop`` is called or a limit is reached, then drain.
+        """Claim and handle runs until ``stop`` is called or a limit is reached, then drain.
 
         It returns at most 15 seconds after the drain timeout, even if the store does not answer. If this call
         is cancelled, the worker's runs are returned to the queue immediately.
