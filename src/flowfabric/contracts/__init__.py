@@ -70,7 +70,8 @@ if TYPE_CHECKING:
     from flowfabric.contracts.workers import *
 else:
     _HELPERS: Final = frozenset({
-        "check", "cron", "durations", "options", "packed", "pages", "predicates", "schema", "wire", "words",
+        "check", "cron", "durations", "member_errors", "options", "packed", "pages", "predicates", "schema",
+        "wire", "words",
     })  # fmt: skip
     """Helper modules, whose names this package does not re-export."""
 
