@@ -2,12 +2,10 @@
 
 import subprocess
 import sys
-import tomllib
-from pathlib import Path
 
 import pytest
 
-PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+from flowfabric.util.extras import install_advice
 
 
 @pytest.mark.subprocess
@@ -25,5 +23,4 @@ def test_the_advice_installs_the_extras_requirement(extra, module, use):
         f"from flowfabric.sync import FlowFabric; {use}"
     )
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    [requirement] = PROJECT["optional-dependencies"][extra]
-    assert f"the extra {extra!r}: pip install '{requirement}'" in ended.stderr.splitlines()[-1]
+    assert install_advice(extra) in ended.stderr.splitlines()[-1]

@@ -17,6 +17,7 @@ from flowfabric.errors import StoreUnusable
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server, store_for
 from flowfabric.util.answer_tokens import note_key_ids
+from flowfabric.util.extras import install_advice
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -94,10 +95,7 @@ def server_engine(
     try:
         from flowfabric.remote import HttpEngine  # noqa: PLC0415 - the HTTP client is an optional dependency
     except ModuleNotFoundError as missing:
-        raise StoreUnusable(
-            f"{missing.name} is not installed. Using a server needs the extra 'http': "
-            "pip install 'httpx>=0.28,<1'"
-        ) from missing
+        raise StoreUnusable(f"{missing.name} is not installed. {install_advice('http')}") from missing
     api_token = token or variable("FF_TOKEN")
     return HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)
 

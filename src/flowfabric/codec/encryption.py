@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.codec.errors import Undecodable
 from flowfabric.errors import InvalidInput
+from flowfabric.util.extras import install_advice
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,9 +37,7 @@ class Encrypt:
         try:
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - an extra
         except ImportError as error:
-            raise ImportError(
-                "Encrypt needs the extra 'encrypt': pip install 'cryptography>=44,<60'"
-            ) from error
+            raise ImportError(f"Encrypt needs cryptography. {install_advice('encrypt')}") from error
         if not hasattr(keys, "items") or not keys or not all(_KEY_ID.fullmatch(str(name)) for name in keys):
             raise InvalidInput(field="keys", rule='keys by id, as in {"2027-01": key}; an id is a short word')
         digest_key = list(keys.values())[-1] if digest_key is None else digest_key

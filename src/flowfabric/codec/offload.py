@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from flowfabric.codec.errors import Undecodable, Unencodable
 from flowfabric.util.arguments import refusal
+from flowfabric.util.extras import install_advice
 
 BLOB_BYTES_MAX: Final = 256 * 1024 * 1024
 REFERENCE: Final = re.compile(rb"flowfabric-blob:([0-9a-f]{32}):([0-9a-f]{64})")
@@ -157,7 +158,7 @@ def _open(url: str, options: dict[str, Any]) -> _Place:
         from fsspec.implementations.cached import CachingFileSystem  # noqa: PLC0415
         from fsspec.implementations.local import LocalFileSystem  # noqa: PLC0415
     except ImportError as error:
-        raise ImportError("Offload needs the extra 'offload': pip install 'fsspec>=2025.3,<2028'") from error
+        raise ImportError(f"Offload needs fsspec. {install_advice('offload')}") from error
     outer, root = url_to_fs(url, **options | {"skip_instance_cache": True})
     chain = [outer]
     while isinstance(inner := getattr(chain[-1], "fs", None), AbstractFileSystem):
