@@ -317,6 +317,11 @@ class ApiRequest:
             _require_unambiguous(data, _decoded(data))
         return data
 
+    @property
+    def received_body(self) -> bytes:
+        """The body, if it has been read."""
+        return self._body
+
     async def raw_body(self) -> bytes:
         """Return the body without validating its content.
 

@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from flowfabric import errors
 from flowfabric.client.documents import NO_VALUE, RunAnswer, given_call, given_json, run_document
-from flowfabric.client.flow_documents import FlowDocument, build_flow
+from flowfabric.client.flow_documents import FlowDocument, build_flow, malformed_member
 from flowfabric.client.options import document_values, submit_options
 from flowfabric.client.runs import ENDED, SAFETY_POLL_MS
 from flowfabric.client.submissions import Submissions, with_ascending_ids
@@ -24,6 +24,7 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs, ExecutionDuplicate
 from flowfabric.contracts.flows import FlowExists, SubmitFlowArgs
 from flowfabric.contracts.ids import DurationMs, Tags
+from flowfabric.contracts.member_errors import name_member
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.core.commands import CheckFlowArgs
@@ -163,7 +164,11 @@ async def submit_runs(request: ApiRequest) -> Response:
 )
 async def submit_graph(request: ApiRequest) -> Response:
     """Submit a complete flow: its named members and their dependencies."""
-    document = await request.document(GraphDocument)
+    try:
+        document = await request.document(GraphDocument)
+    except errors.InvalidInput as error:
+        name_member(error, malformed_member(request.received_body, error))
+        raise
     key = _idempotency_key(request, document.idempotency_key)
     try:
         flow = build_flow(document, request.principal.name)
@@ -172,7 +177,9 @@ async def submit_graph(request: ApiRequest) -> Response:
     except errors.FlowFabricError:
         raise
     except (ValueError, TypeError) as error:
-        raise errors.InvalidInput(field="body", rule=str(error)[:1_000], rule_is="problem") from error
+        # Programs may compare the rule, so only the message names the member.
+        message, rule = f"body is not valid: {str(error)[:1_000]}.", str(error.__cause__ or error)[:1_000]
+        raise errors.InvalidInput(message, field="body", rule=rule) from error
     if request.query_number("validate", 0, 1):
         check(submission := as_principal(request.principal, command))
         assert isinstance(submission, SubmitFlowArgs)

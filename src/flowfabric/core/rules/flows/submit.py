@@ -19,6 +19,7 @@ from flowfabric.contracts.flows import (
     SubmitFlowArgs,
     SubmitFlowResult,
 )
+from flowfabric.contracts.member_errors import name_member
 from flowfabric.core.call_digests import have_same_defaults
 from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.commands import CheckFlowArgs
@@ -154,13 +155,18 @@ def submit_flow(work: Work, args: SubmitFlowArgs) -> SubmitFlowResult:
     names = (*args.member_names, *[""] * len(ids))[: len(ids)]
     flow, members = work.edit(flow), []
     flow.graph = _inline_graph(args, ids, names)
-    executions = [with_declaration(work, submission) for submission in args.executions]
+    executions = [_declared(work, one, name) for one, name in zip(args.executions, names, strict=True)]
     lanes = {
         key_for(Lane, lane_identity(submission.namespace, submission.lane_id)) for submission in executions
     }
     work.load(*lanes, *{key for submission in executions for key in _limit_keys(submission)})
     for submission, name in zip(executions, names, strict=True):
-        if isinstance(create_execution(work, submission), ExecutionDuplicate):
+        try:
+            outcome = create_execution(work, submission)
+        except (errors.InvalidInput, errors.NotFound, errors.LaneClosed, errors.LimitExceeded) as error:
+            name_member(error, name)
+            raise
+        if isinstance(outcome, ExecutionDuplicate):
             raise errors.InvalidInput(field="execution_id", value=submission.execution_id, rule="is in use")
         require_partition(args.flow_id, submission.execution_id)
         member = work.edit(work.execution(submission.execution_id))
@@ -198,6 +204,15 @@ def check_flow(work: Work, args: CheckFlowArgs) -> SubmitFlowResult:
     work.writes.clear()
     work.events.clear()
     return outcome
+
+
+def _declared(work: Work, submission: CreateExecutionArgs, name: str) -> CreateExecutionArgs:
+    """Apply the handler's declaration to a member, and name the member if its input is refused."""
+    try:
+        return with_declaration(work, submission)
+    except errors.InvalidInput as error:
+        name_member(error, name)
+        raise
 
 
 def _default_checksums(args: SubmitFlowArgs) -> tuple[int, ...]:
