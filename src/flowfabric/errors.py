@@ -135,6 +135,22 @@ _PROBLEMS: Final = {
 }
 """The meaning of the rules that are codes. Programs compare these, so they cannot be reworded."""
 
+_SHOWN_AS: Final = {
+    "a group of children of this execution": "a group of children of this run",
+    "a registered handler, or the name of its kind": "a registered handler, or its name",
+    "a step that the execution has": "a step that the run has",
+    "absent: a schedule submits many executions": "absent: a schedule submits many runs",
+    "absent: it fits one execution": "absent: it fits one run",
+    "an execution ": "a run ",
+    "one lock for each execution": "one lock for each run",
+    "only for an execution": "only for a run",
+    "other executions": "other runs",
+    "seconds or a timedelta: a schedule submits many executions": "seconds or a timedelta in a schedule",
+    "the id of an execution": "the id of a run",
+    "the same order in every run": "the same order in every re-run",
+}
+"""The words that messages use for the beginnings of these rules, whose own text is stable too."""
+
 
 def _sentence(field: str, rule: str, value: str, rule_is: RuleForm) -> str:
     """Return the message for a broken rule. The part of an expectation after a semicolon is advice."""
@@ -142,6 +158,9 @@ def _sentence(field: str, rule: str, value: str, rule_is: RuleForm) -> str:
         subject = f"The value {value} of {field}" if value else field
         problem = f"{_PROBLEMS[rule]} ({rule})" if rule in _PROBLEMS else rule
         return _with_stop(f"{subject} is not valid: {problem}")
+    for stable, shown in _SHOWN_AS.items():
+        if rule.startswith(stable):
+            rule = shown + rule.removeprefix(stable)
     rule, _, advice = rule.partition("; ")
     if rule.startswith("must "):
         demand = rule

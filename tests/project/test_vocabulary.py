@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from flowfabric.errors import InvalidInput
 from tests.project.tree import ROOT
 
 OLD_WORD = re.compile(r"(?<![-/.`])(?<!durable )\bexecutions?\b(?![/`=]|\.\w)", re.IGNORECASE)
@@ -13,27 +14,22 @@ SQL = re.compile(r"\b(SELECT|INSERT|UPDATE|CREATE|WHERE|JOIN)\b")
 FIXED = {
     "one row for an execution",  # the name of a migration, which stores have recorded
     "execution result",  # part of a 404 response that existing clients know
-    # These become an error's ``rule``.
-    "the id of an execution",
-    "the id of an execution, such as run.execution_id",
-    "an execution id of the form {fp:7}:<uuid>",
-    "absent: a schedule submits many executions",
-    "seconds or a timedelta: a schedule submits many executions",
 }
 
 
 def old_sentences(source):
     """Return the strings of several words that have the old word.
 
-    Docstrings are left out, and so is an error's ``rule``, which programs may compare.
+    Docstrings are left out. An error's ``rule``, which programs may compare, counts as its message shows it.
     """
     found, nodes = [], [ast.parse(source)]
     while nodes:
         match node := nodes.pop():
-            case ast.Expr(ast.Constant()) | ast.keyword("rule") | ast.Assign([ast.Name("rule")]):
+            case ast.Expr(ast.Constant()):
                 pass
             case ast.Constant(str(text)):
-                if " " in text and OLD_WORD.search(text) and not SQL.search(text) and text not in FIXED:
+                shown = str(InvalidInput(field="it", rule=text))
+                if " " in text and OLD_WORD.search(shown) and not SQL.search(text) and text not in FIXED:
                     found.append(text)
             case _:
                 nodes += ast.iter_child_nodes(node)
@@ -50,3 +46,9 @@ def test_no_sentence_in_the_source_says_execution():
 def test_the_scan_tells_sentences_from_identifiers():
     assert old_sentences('print(f"{count} executions.")') == [" executions."]
     assert old_sentences('"An execution."\nprint("execution", "pass execution_id or --execution")') == []
+
+
+def test_a_rule_keeps_its_text_while_its_message_says_run():
+    error = InvalidInput(field="step", rule="a step that the execution has used: execution")
+    assert error.rule == "a step that the execution has used: execution"
+    assert str(error) == "step is not valid: expected a step that the run has used: execution."

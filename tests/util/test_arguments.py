@@ -94,7 +94,7 @@ async def test_names_ids_and_amounts_are_told_from_other_things(app: FlowFabric)
     refused: list[tuple[Callable[[], Any], str]] = [
         (
             lambda: app.run(run),
-            "execution_id is not valid: expected the id of an execution, such as run.execution_id",
+            "execution_id is not valid: expected the id of a run, such as run.execution_id",
         ),  # type: ignore[arg-type]
         (lambda: app.flow_run(None), "flow_id is not valid: expected the id of a flow"),  # type: ignore[arg-type]
         (lambda: app.budget(None), "name is not valid: expected the name or id of a budget, but got None"),  # type: ignore[arg-type]
