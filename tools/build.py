@@ -210,6 +210,7 @@ def render_states() -> str:
         "| run | `execution` | `execution_id`, `ExecutionNotFound`, `--execution`, `ff_executions` |",
         "| handler name | `kind` | `execution_kind`, `--kind`, `flowfabric kinds` |",
         *(f"| {state_word(state)} | `{state}` | `PublicState.{state.name}` |" for state in renamed),
+        "| unfinished | `open` | `--open`, `--state open` |",
         "| attempt 1 | the index `0` | `task.attempt`, `attempt_index`, `LogRecord.attempt`, `--attempt` |",
         "",
         "## Situations",

@@ -198,5 +198,5 @@ def test_a_check_upgrades_no_store_that_a_dependency_opens(kind, store_format, s
     filled(kind, store_format)
     before = asyncio.run(format_marks(shell.url))
     assert shell.run("check", "older_app:opening")[0] == 0
-    assert "1 open runs checked" in shell.err
+    assert "1 unfinished runs checked" in shell.err
     assert asyncio.run(format_marks(shell.url)) == before

@@ -12,7 +12,7 @@ class Rule(Enum):
     """A rule's number and title."""
 
     DETERMINISM = 1, "Between steps, use only the input and the results of calls"
-    NAMES = 2, "Keep names and types while runs are open, or raise the version"
+    NAMES = 2, "Keep names and types while runs are unfinished, or raise the version"
     ARGUMENTS = 3, "Pass what a step works on as plain arguments"
     RETRIES = 4, "Retry the step that can fail"
     TASKS = 5, "Start a run's tasks in a group"

@@ -125,7 +125,7 @@ def test_a_run_whose_steps_cannot_be_compared_is_not_counted_as_checked(check, s
 
     assert check(body) == (0, "")
     assert "a new call comes before 'charge'" in shell.err
-    assert "0 open runs checked" in shell.err
+    assert "0 unfinished runs checked" in shell.err
 
 
 @pytest.mark.slow
@@ -151,5 +151,5 @@ def test_a_handler_that_submits_is_checked(shell, monkeypatch, *, app_class, kin
     asyncio.run(begin(app_of(FlowFabric(shell.url), "mail", "charge")))
     monkeypatch.setitem(sys.modules, "release", SimpleNamespace(ff=app_of(app_class(shell.url), kind, step)))
     assert shell.run("check", "release:ff")[0] == code
-    assert "1 open runs checked" in shell.err
+    assert "1 unfinished runs checked" in shell.err
     assert "post" not in shell.run("list")[1]

@@ -87,7 +87,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
             checked += len(rows)
     for kind, count in sorted(other_kinds.items()):
         print_note(f"not checked: {count} of the handler {kind!r}, which this app does not have")
-    print_note(f"{checked - unchecked} open runs checked, {held_back} would be held back or go wrong")
+    print_note(f"{checked - unchecked} unfinished runs checked, {held_back} would be held back or go wrong")
     return REFUSED if held_back else OK
 
 

@@ -75,7 +75,7 @@ async def cancel_run(request: ApiRequest) -> Response:
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def replay_run(request: ApiRequest) -> Response:
-    """Run a finished run again, optionally with a corrected input."""
+    """Replay an ended run, optionally with a new input. Without ``keep_journal``, every step runs again."""
     execution_id, options = request.path_id("execution_id"), await request.document(ReplayOptions)
     value = given_call(given_input(options.input, options.input_base64), options.arguments)
     new: Mapping[str, Any] = {}
@@ -119,7 +119,7 @@ async def waive_run(request: ApiRequest) -> Response:
     query={"reason": text("the reason, recorded in the operator log")},
 )
 async def delete_run(request: ApiRequest) -> Response:
-    """Delete a finished run with its attached descendants, and free its idempotency key."""
+    """Delete an ended run with its attached descendants, and free its idempotency key."""
     execution_id, reason = request.path_id("execution_id"), request.query("reason") or ""
     await request.execute(DeleteExecutionArgs(execution_id=execution_id, reason=reason))
     return Response(status_code=204)
