@@ -43,3 +43,12 @@ def blocks(page: Path, *languages: str) -> list[Block]:
 
 def name_of(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
+
+
+def visible(page):
+    return re.sub(r"<!--.*?-->", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+
+
+def prose(page):
+    """Return a page's text without its code and the targets of its links."""
+    return re.sub(r"`[^`]*`|\]\([^)]*\)", "", FENCE.sub("", visible(page)))
