@@ -93,6 +93,9 @@ async def write_once(
         if journal_key is not None and (entry := journal.find(journal_key, role)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return
+        if replay := journal.compensations.replaying():
+            await journal.pass_over(replay)
+            return
         await runtime.begin()
         name, ordinal = journal_key or (None, 0)
         entry_fields = {"journal_name": name, "journal_ordinal": ordinal}

@@ -87,6 +87,11 @@ async def _report(
             runtime.spending.note_payment()
             return await _report_spent(runtime, budgets, amounts, journal_key, is_again=True)
     is_new = journal_key not in journal.recorded
+    if is_new and (replay := journal.compensations.replaying()):
+        async with journal.call(journal_key, is_optional=True) as call:
+            await call.raise_stored_failure(_report_once)
+            await journal.pass_over(replay)
+        return UsageApplied()
     counted: UsageApplied | UsageSoftBreach | UsageAlreadyApplied = await run_step(
         runtime,
         journal_key,

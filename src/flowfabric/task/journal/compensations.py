@@ -48,6 +48,7 @@ class Compensations:
         cut_groups: the task groups that a stop has cut short. None outside a rollback.
         doubtful: the names of the compensations that follow such a group, by the keys of their ``UNDO``.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
+        passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
 
@@ -73,6 +74,7 @@ class Compensations:
         self.cut_groups = CutGroups() if is_rollback else None
         self.doubtful: dict[JournalKey, str] = {}
         self.replay = Member("rollback", 0) if is_rollback else None
+        self.passable: list[Join] = []
         self.undoing = CancelScope() if is_rollback else None
 
     @property
@@ -111,13 +113,13 @@ class Compensations:
         return None if self.replay is None or self.undoing in current_cancel_scopes() else self.replay
 
 
-async def park(replay: Member) -> None:
+async def park(replay: Member, until: Join) -> None:
     """Block a branch that has reached an unrecorded call while a rollback is re-running the handler.
 
-    The rollback cancels the branch once all branches are blocked.
+    Once all branches are blocked, the rollback cancels the branch, unless it wakes ``until``.
     """
     task = asyncio.current_task()
-    if task is not None and not replay.is_stopped:
-        replay.tasks[task] = None
-        await Join()
-    raise asyncio.CancelledError
+    if task is None or replay.is_stopped:
+        raise asyncio.CancelledError
+    replay.tasks[task] = None
+    await until

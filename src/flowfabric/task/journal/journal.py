@@ -311,7 +311,7 @@ class Journal(Entries):
                 log.gate.stop_looking(call.gated)
             # Block until this branch is cancelled by the rollback, or by the race or other group that it
             # belongs to.
-            await (park(replay) if replay else Join())
+            await (park(replay, Join()) if replay else Join())
         if self.leased.lease.is_rehearsal:
             self.leased.lease.require_call()
         if log is not None and (self.checks.is_rerun or self._broken_hooks):
@@ -330,6 +330,19 @@ class Journal(Entries):
             await self.run.keep_slot()
         self.require_unstopped(branch)
         self.leased.lease.require_call()
+
+    async def pass_over(self, replay: Member) -> None:
+        """Replace ``begin`` in a rollback's re-run, for a new call that a deployment may add anywhere.
+
+        It returns only if the re-run must get further, and the caller then leaves the call's effect out.
+        """
+        call = current_call.get()
+        assert isinstance(call, JournalCall)
+        self.require_unstopped(call.branch)
+        if call.log is not None:
+            await call.log.gate.begin(call.gated, is_wait=False)
+        self.compensations.passable.append(passed := Join())
+        await park(replay, passed)
 
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""

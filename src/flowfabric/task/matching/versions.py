@@ -210,7 +210,7 @@ class JournalGuard:
                 Rule.NAMES.cited(
                     f"the rollback needs {needed}, a compensation that this version of the code does not "
                     "reach",
-                    "Restore it under that name",
+                    "Restore it under that name, and guard any new call before it with task.version",
                 ),
                 f"the other compensations run, {needed} does not, and the run ends as rollback_failed",
             )

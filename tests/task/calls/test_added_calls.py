@@ -1,0 +1,110 @@
+"""A rollback gets past the notes, tags and usage reports that a deployment has added."""
+
+import asyncio
+
+import pytest
+
+from flowfabric import FlowFabric, Task
+from flowfabric.contracts.spending import ReadCostArgs
+from flowfabric.testing import simulate
+
+pytestmark = pytest.mark.slow
+
+ADDITIONS = {
+    "note": lambda task: task.note(phase="new"),
+    "tags": lambda task: task.set_tags({"phase": "new"}),
+    "usage": lambda task: task.report_usage(tokens=1),
+}
+
+
+def shop(done, add=None, places=(), *, strict=True):
+    ff = FlowFabric("memory://", strict=strict)
+
+    @ff.handler
+    async def order(task: Task):
+        async def at(place):
+            for _ in range(2 * (place in places)):
+                await ADDITIONS[add](task)
+
+        async def book(item):
+            await at("branch")
+            booked.append(await task.step("book", str, item))
+
+        booked = []
+        await at("top")
+        await task.on_rollback("cancel", lambda: done.append(sorted(booked)))
+        await task.step("charge", done.append, "charge")
+        await at("between")
+        await task.on_rollback("refund", done.append, "refund")
+        await at("after")
+        await asyncio.gather(book("car"), book("room"))
+        await at("end")
+        await task.sleep(3_600)
+        await task.step("ship", done.append, "ship")
+
+    return ff
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("places", ["top", "between", "after", "branch", "end", "top between branch end"])
+@pytest.mark.parametrize("add", ADDITIONS)
+async def test_compensations_run_with_their_values_and_the_added_call_has_no_effect(add, places, strict):
+    done = []
+    async with simulate(ff := shop(done)) as sim:
+        run = await ff.submit("order")
+        await sim.deploy(shop(done, add, places.split(), strict=strict))
+        await run.cancel()
+        await sim.settle()
+        assert (await run.state(), done) == ("cancelled", ["charge", "refund", ["car", "room"]])
+        cost = await sim.engine.execute(ReadCostArgs(execution_id=run.execution_id))
+        assert (await run.notes(), await ff.runs(tags={"phase": "new"}).count(), cost.own) == ({}, 0, {})
+
+
+@pytest.mark.parametrize("add", ADDITIONS)
+async def test_a_sync_handlers_on_end_sees_the_variables_that_follow_an_added_call(add):
+    seen = []
+
+    def exports(is_new):
+        ff = FlowFabric("memory://", strict=True)
+
+        @ff.handler
+        def export(task):
+            def record():
+                if not is_new:
+                    raise ConnectionError
+                seen.append(status)
+
+            status = "begun"
+            task.with_options(backoff=60).on_end("record", record)
+            if is_new:
+                ADDITIONS[add](task)
+            status = "done"
+            return 7
+
+        return ff
+
+    async with simulate(ff := exports(is_new=False)) as sim:
+        run = await ff.submit("export")
+        await sim.deploy(exports(is_new=True))
+        assert (await run.result(), seen) == (7, ["done"])
+
+
+async def test_a_rollback_that_has_reached_all_records_stops_at_a_new_note():
+    ff, done = FlowFabric("memory://"), []
+
+    @ff.handler
+    async def order(task: Task):
+        await task.on_rollback("refund", done.append, "refund")
+        await task.step("stop", stop, task.execution_id)
+        await task.note(phase="shipping")
+        await task.on_rollback("recall", done.append, "recall")
+        await task.step("ship", done.append, "ship")
+
+    async def stop(run_id) -> None:
+        await ff.run(run_id).cancel()
+
+    async with simulate(ff):
+        run = await ff.submit(order)
+        await run.wait()
+        assert "stop" in [step.name for step in await run.steps()]
+        assert done == ["refund"]
