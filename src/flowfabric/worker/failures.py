@@ -170,11 +170,11 @@ _warned_of_cleanup: Final[WeakSet[Handler[..., Any]]] = WeakSet()
 
 
 def warn_of_call_in_cleanup(handler: Handler[..., Any], name: str) -> None:
-    """Warn once that a handler has made a call while a suspension was unwinding it."""
+    """Warn once that a handler has made a call while a suspension or a cancellation was unwinding it."""
     if handler not in _warned_of_cleanup:
         _warned_of_cleanup.add(handler)
         problem = (
-            "the handler %r calls %r in a finally block around a wait, and that call is skipped if the run "
-            "is cancelled or expires while it waits"
+            "the handler %r calls %r in a finally or except block, and that call can be skipped if the run "
+            "is cancelled or expires"
         )
         log.warning(Rule.CLEANUP.cited(problem, "Register it with task.on_end"), handler.kind, name)

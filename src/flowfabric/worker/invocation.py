@@ -158,12 +158,13 @@ class Invocation:
                     await end_tasks(self._run_with_tasks, leased.lease.interrupted_at)
             return outcome_of(leased.lease, self._fixed or await self._completion(value))
         except BaseException as error:  # noqa: BLE001 - no exception from a handler may stop the worker
-            if leased.lease.call_in_cleanup:
-                warn_of_call_in_cleanup(handler, leased.lease.call_in_cleanup)
             if leased.resident is not None and isinstance(error, Interrupt):
                 # A long run is in the oldest generation, so its variables would outlive it for a long time.
                 clear_frames(error.__traceback__)
             return outcome_of(leased.lease, error, handler, origin=self._origin, has_begun=self._has_begun)
+        finally:
+            if leased.lease.call_in_cleanup:
+                warn_of_call_in_cleanup(handler, leased.lease.call_in_cleanup)
 
     async def _call_with_dependencies(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         """Call the handler while its dependencies are open.

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -337,3 +338,44 @@ async def test_a_call_that_a_cancellation_would_skip_gets_one_warning(ff, sim, c
     for _ in range(2):
         await (await ff.submit(handler, limits={"tokens": 9})).result()
     assert caplog.text.count("task.on_end") == (function is not wait_in_finally)
+
+
+@pytest.mark.parametrize("has_compensation", [False, True])
+@pytest.mark.parametrize("block", ["finally", "except", "swallowed", "inside the step", "none"])
+async def test_a_call_in_a_cancelled_handlers_clean_up_gets_the_warning(
+    ff, sim, caplog, block, has_compensation
+):
+    began = asyncio.Event()
+
+    async def work(task):
+        began.set()
+        try:
+            await asyncio.sleep(3_600)
+        finally:
+            if block == "inside the step":
+                await task.report_usage(tokens=1)
+
+    @ff.handler
+    async def job(task: Task):
+        if has_compensation:
+            await task.on_end("record", int)
+        try:
+            await asyncio.gather(task.step("work", work, task), task.step("more", int))
+        except asyncio.CancelledError:
+            if block == "swallowed":
+                with suppress(BaseException):
+                    await task.step("free", int)
+                return
+            if block == "except":
+                await task.note(stage="failed")
+            raise
+        finally:
+            if block == "finally":
+                await task.step("free", int)
+
+    run = await ff.submit(job)
+    await began.wait()
+    await run.cancel()
+    await sim.settle()
+    assert await run.state() == "cancelled"
+    assert caplog.text.count("task.on_end") == (block not in ("inside the step", "none"))

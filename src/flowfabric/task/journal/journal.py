@@ -204,7 +204,8 @@ class Journal(Entries):
                 "must not stay open during a wait. Make the call before or after that step.",
                 field="once",
             )
-        if self.returned_failures is not None or self.leased.lease.phase is Phase.SUSPENDED:
+        lease = self.leased.lease
+        if self.returned_failures is not None or lease.phase is Phase.SUSPENDED or lease.stop_reason:
             self._note_handled_error(name, sys.exception() or branch.exception)
         is_in_order = branch.is_calling
         if alike and not is_in_order:
@@ -214,7 +215,7 @@ class Journal(Entries):
             self.full_names[stored] = full_name
         ordinal = self.ordinals.get(stored, 0)
         is_ambiguous = ordinal and not alike and (not is_in_order or stored in self._used_once)
-        if is_ambiguous and self.leased.lease.is_open:  # Otherwise the lease refuses the call.
+        if is_ambiguous and lease.is_open:  # Otherwise the lease refuses the call.
             raise errors.JournalMismatch(
                 f"{name!r} is used in several threads or callbacks, and the next re-run of the handler may "
                 "reach them in a different order. Give each use a name of its own, or use task.map.",
@@ -235,12 +236,13 @@ class Journal(Entries):
         return journal_key
 
     def _note_handled_error(self, name: str, handled: BaseException | None) -> None:
-        """Take note of the exception that the caller of a call is handling, which may be a suspension."""
+        """Take note of the exception that the caller of a call is handling, such as a cancellation."""
         if self.returned_failures is not None:
             self.returned_failures.note_call(handled)
         lease, is_unwinding = self.leased.lease, handled is not None and not isinstance(handled, Exception)
         is_own = is_unwinding and self.branch().framework is None  # Users cannot move a framework's call.
-        if is_own and lease.phase is Phase.SUSPENDED and not lease.is_rehearsal:
+        is_stopped = lease.is_refused and not self.branch().is_in_step
+        if is_own and (lease.phase is Phase.SUSPENDED or is_stopped) and not lease.is_rehearsal:
             lease.call_in_cleanup = lease.call_in_cleanup or name
 
     def peek_key(self, name: str) -> JournalKey:
