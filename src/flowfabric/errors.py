@@ -139,6 +139,10 @@ _SHOWN_AS: Final = {
     "a group of children of this execution": "a group of children of this run",
     "a registered handler, or the name of its kind": "a registered handler, or its name",
     "a step that the execution has": "a step that the run has",
+    "absent: a child is identified by its position in its parent's journal": (
+        "absent: a child is identified by its position in its parent's journal; "
+        "use tags to find it, or ff.submit for an independent run with a key"
+    ),
     "absent: a schedule submits many executions": "absent: a schedule submits many runs",
     "absent: it fits one execution": "absent: it fits one run",
     "an execution ": "a run ",
