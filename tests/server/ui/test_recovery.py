@@ -144,6 +144,21 @@ async def test_no_riskier_choice_is_selected_in_place_of_a_refused_default(clien
     assert 'value="clear" required' in page
 
 
+async def test_a_completed_run_may_keep_its_journal_under_another_lock(client, ff, sim, ran, calls):
+    @ff.handler(lock=lambda name: name)
+    async def register(task: Task, name: str):
+        await task.step("mail", calls.append, "mail")
+        await task.set_state(1)
+
+    address = f"{address_of(await ran('register', 'a'))}/replay"
+    page = await read(client, address)
+    assert choices(page) == "keep trust clear"
+    assert "Only with another lock." in text(page)
+    await client.post(address, data={"reason": "wrong name", "journal": "keep", "input": "b", "lock": "b"})
+    await sim.settle()
+    assert (await ff.state("b"), calls) == (1, ["mail"])
+
+
 async def test_a_run_that_cannot_be_replayed_gets_the_reason_and_no_button(client, ran):
     page = await read(client, f"{address_of(await ran('remind', 1))}/replay")
     assert text(page).startswith("Nothing to replay")
@@ -168,15 +183,15 @@ async def test_a_bulk_replay_counts_the_runs_that_would_refuse_a_choice(client, 
 
 async def test_older_failures_show_whatever_the_period(client, sim, ran, broken):
     older = [await ran("order", False), await ran("order", False), await ran("remind", 1, deadline=5)]
-    assert "await action" not in await read(client, "/ui/")
+    assert "not replayed" not in await read(client, "/ui/")
     await sim.advance(2 * DAY_S)
     assert "2 failed and 1 expired" in text(await read(client, "/ui/"))
     await ran("order", False)
     page = await read(client, "/ui/")
     assert text(page).startswith("1 failed")
-    assert "4 runs await action" in text(page)
+    assert "4 runs failed and are not replayed" in text(page)
     assert text(await read(client, link(page, "3 failed"))).startswith("3 runs failed")
-    assert "await action" not in await read(client, "/ui/?since=7d")
+    assert "not replayed" not in await read(client, "/ui/?since=7d")
 
     broken.clear()
     for run in older:
@@ -189,7 +204,7 @@ async def test_the_count_of_older_failures_is_capped(client, sim, ran, monkeypat
     for _ in range(4):
         await ran("order", False)
     await sim.advance(DAY_S)
-    assert "2+ runs await action" in text(await read(client, "/ui/"))
+    assert "2+ runs failed and are not replayed" in text(await read(client, "/ui/"))
 
 
 # Dates and words

@@ -84,7 +84,9 @@ async def replay(request: PageRequest) -> Dialog:
             "seen": seen or current,
         },
     )
-    return await with_replay_choices(request, dialog, [run.execution_id], is_held=is_held)
+    return await with_replay_choices(
+        request, dialog, [run.execution_id], is_held=is_held, may_change_lock=run.public_state == "completed"
+    )
 
 
 async def _input_form(request: PageRequest, run: RunView) -> PayloadForm | None:

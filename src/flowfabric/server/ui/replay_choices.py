@@ -36,6 +36,8 @@ class ReplayChoices(NamedTuple):
     """Whether all the runs of the replay were checked."""
     unfinished_rollbacks: int
     """The number of runs for which keeping the journal continues a rollback instead of the handler."""
+    needs_other_lock: bool
+    """Whether ``keep`` is refused unless the lock is changed."""
 
     @property
     def default(self) -> str | None:
@@ -52,11 +54,13 @@ async def with_replay_choices(
     *,
     is_complete: bool = True,
     is_held: bool = False,
+    may_change_lock: bool = False,
 ) -> Dialog:
     """Add the choices for replaying these runs with their stored inputs to a dialog.
 
     If every choice would be refused, the dialog says why and has no button. It keeps its ``act``, so a form
-    that is sent twice still reports its first outcome.
+    that is sent twice still reports its first outcome. ``may_change_lock`` says that the dialog can give a
+    completed run another lock, to which its state has not been applied yet.
     """
     ids, is_complete = ids[:CHECKED_MAX], is_complete and 0 < len(ids) <= CHECKED_MAX
     refusals = {choice: await _refusals(request, ids, choice) for choice in JOURNAL["journal"]}
@@ -65,9 +69,12 @@ async def with_replay_choices(
         # Give the reason against the choice that has the fewest conditions.
         text = refusals["trust" if is_held else "clear"][0].message
         return replace(dialog, title="Nothing to replay", text=text, button="", template="dialog")
+    needs_other_lock = may_change_lock and "trust" in offered and "keep" not in offered
+    if needs_other_lock:
+        offered.insert(0, "keep")
     runs = await load_executions(request.engine, ids, request.namespace)
     rollbacks = sum(run.rollback is not None and not is_undone(run) for run in runs)
-    choices = ReplayChoices(offered, refusals, len(ids), is_complete, rollbacks)
+    choices = ReplayChoices(offered, refusals, len(ids), is_complete, rollbacks, needs_other_lock)
     return replace(dialog, context={**dialog.context, "replay": choices})
 
 
