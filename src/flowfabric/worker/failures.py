@@ -6,12 +6,10 @@ import asyncio
 import logging
 import traceback
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
 
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
-from flowfabric.core.contract import Rule
 from flowfabric.handlers.error_conditions import UNSTATED, is_named
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.interrupts import HeldBackInterrupt
@@ -164,17 +162,3 @@ def printable(text: str) -> str:
 def printable_name(text: str) -> str:
     """Prepare text for storage as a name: remove unprintable characters and truncate it."""
     return "".join(filter(str.isprintable, text))[:NAME_CHARS_MAX]
-
-
-_warned_of_cleanup: Final[WeakSet[Handler[..., Any]]] = WeakSet()
-
-
-def warn_of_call_in_cleanup(handler: Handler[..., Any], name: str) -> None:
-    """Warn once that a handler has made a call while a suspension or a cancellation was unwinding it."""
-    if handler not in _warned_of_cleanup:
-        _warned_of_cleanup.add(handler)
-        problem = (
-            "the handler %r calls %r in a finally or except block, and that call can be skipped if the run "
-            "is cancelled or expires"
-        )
-        log.warning(Rule.CLEANUP.cited(problem, "Register it with task.on_end"), handler.kind, name)

@@ -42,7 +42,6 @@ from flowfabric.worker.failures import (
     describe,
     printable,
     printable_name,
-    warn_of_call_in_cleanup,
 )
 from flowfabric.worker.format_4_inputs import with_named_input
 from flowfabric.worker.outcomes import Outcome, outcome_of
@@ -162,9 +161,6 @@ class Invocation:
                 # A long run is in the oldest generation, so its variables would outlive it for a long time.
                 clear_frames(error.__traceback__)
             return outcome_of(leased.lease, error, handler, origin=self._origin, has_begun=self._has_begun)
-        finally:
-            if leased.lease.call_in_cleanup:
-                warn_of_call_in_cleanup(handler, leased.lease.call_in_cleanup)
 
     async def _call_with_dependencies(self, arguments: list[Any], named: dict[str, Any]) -> Any:
         """Call the handler while its dependencies are open.
@@ -233,6 +229,7 @@ class Invocation:
                 worker.is_strict if handler.strict is None else handler.strict,
                 worker.holds_misfits,
                 worker.source_digest,
+                handler,
             ),
             submissions=worker.submissions,
             processes=worker.processes,

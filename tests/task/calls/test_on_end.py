@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import threading
 import time
 from contextlib import suppress
 
@@ -379,3 +380,53 @@ async def test_a_call_in_a_cancelled_handlers_clean_up_gets_the_warning(
     await sim.settle()
     assert await run.state() == "cancelled"
     assert caplog.text.count("task.on_end") == (block not in ("inside the step", "none"))
+
+
+async def test_a_thread_that_outlives_its_cancelled_run_gets_the_warning(ff, sim, caplog):
+    began, may_end, ended = threading.Event(), threading.Event(), threading.Event()
+
+    @ff.handler
+    def job(task: SyncTask):
+        try:
+            task.step("work", lambda: began.set() or may_end.wait(30))
+        finally:
+            with suppress(BaseException):
+                task.step("free", int)
+            ended.set()
+
+    run = await ff.submit(job)
+    await asyncio.to_thread(began.wait, 30)
+    await run.cancel()
+    async with asyncio.timeout(30):
+        while "is stopped" not in caplog.text:
+            await asyncio.sleep(0.01)
+    may_end.set()
+    assert await asyncio.to_thread(ended.wait, 30)
+    assert caplog.text.count("task.on_end") == 1
+
+
+@pytest.mark.parametrize("block", ["finally", "except", "note", "on_end"])
+async def test_a_retry_that_works_after_its_clean_up_gets_a_warning(ff, sim, did, caplog, block):
+    def upload():
+        did.append("upload")
+        if did.count("upload") < 3:
+            raise ConnectionError
+
+    @ff.handler(retries=2)
+    async def job(task: Task):
+        if block == "on_end":
+            await task.on_end("unlock", did.append, "unlock")
+        try:
+            await task.step("upload", upload)
+        except ConnectionError:
+            if block == "except":
+                await task.step("alert", int)
+            raise
+        finally:
+            if block == "finally":
+                await task.step("unlock", did.append, "unlock")
+            if block == "note":
+                await task.note(tried=True)
+
+    await (await ff.submit(job)).result()
+    assert caplog.text.count("task.on_end") == (block == "finally") == (did[1] == "unlock")

@@ -8,6 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from flowfabric.handlers import Handler
+
 
 class StepTracing(Protocol):
     """A tracer that opens a span around each try of a step; see ``flowfabric.observability.tracing``."""
@@ -33,6 +35,7 @@ class Deployment(NamedTuple):
         is_strict: whether a broken contract holds a run back, unless an operator has waived that.
         holds_misfits: whether code that does not fit the journal is held back in any case, as in a check.
         source_digest: a digest of the code's text; see ``worker.release``.
+        handler: the registered handler, which warnings name.
     """
 
     release: str = ""
@@ -42,3 +45,4 @@ class Deployment(NamedTuple):
     is_strict: bool = False
     holds_misfits: bool = False
     source_digest: str = ""
+    handler: Handler[..., Any] | None = None

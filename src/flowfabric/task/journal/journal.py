@@ -33,6 +33,7 @@ from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.unwinding import note_interrupt
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
+from flowfabric.task.journal.cleanup_warnings import MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
@@ -97,7 +98,7 @@ class Journal(Entries):
         self.is_strict = code.is_strict and not claim.is_strictness_waived
         self.checks_submissions = self.is_strict or code.holds_misfits
         self.holds_misfits = bool(code.version) or self.checks_submissions
-        self.tracing = code.tracing
+        self.tracing, self.handler = code.tracing, code.handler
         self.claimed_at = self.now_ms if claim.rollback is None else claim.rollback.requested_at
         self.ordinals: dict[str, int] = {}
         self.valid_names: set[str] = set()
@@ -243,7 +244,7 @@ class Journal(Entries):
         is_own = is_unwinding and self.branch().framework is None  # Users cannot move a framework's call.
         is_stopped = lease.is_refused and not self.branch().is_in_step
         if is_own and (lease.phase is Phase.SUSPENDED or is_stopped) and not lease.is_rehearsal:
-            lease.call_in_cleanup = lease.call_in_cleanup or name
+            warn_of_cleanup(MAY_BE_SKIPPED, self.handler, name)
 
     def peek_key(self, name: str) -> JournalKey:
         """Return the key for the next use of a name in the calling branch, without allocating it."""

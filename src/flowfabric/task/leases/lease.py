@@ -123,7 +123,6 @@ class Lease:
         stop_reason: why the handler was stopped, or None.
         hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
         if_waived: what an ordinary app would do instead, if only strictness holds the execution back.
-        call_in_cleanup: the name of a call that the handler has made while a wait or a stop unwound it.
         interrupted_at: the value of ``next_tick`` when the handler was first stopped or lost its lease, or 0.
         task: the asyncio task that a stop cancels, while the handler runs.
         cancellations: how often the lease has cancelled that task: 0 or 1.
@@ -151,7 +150,7 @@ class Lease:
 
     phase = Phase.HELD
     stop_reason: Stop | None = None
-    hold_back_reason = if_waived = call_in_cleanup = ""
+    hold_back_reason = if_waived = ""
     interrupted_at = cancellations = 0
     task: asyncio.Task[Any] | None = None
     timer: asyncio.TimerHandle | None = None

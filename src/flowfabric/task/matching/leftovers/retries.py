@@ -13,6 +13,7 @@ from flowfabric.contracts.journal import ChangedCall
 from flowfabric.core.roles import JournalKey, Role, split
 from flowfabric.reruns.calls import next_tick
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
+from flowfabric.task.journal.cleanup_warnings import PRECEDED_RETRY, warn_of_cleanup
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.matching.call_sites import reacting_path, site_of
 from flowfabric.task.matching.call_values import UNKNOWN, LargeValues, Opaque, differences, values_of_call
@@ -151,6 +152,9 @@ class Retries:
         else:
             key = match.leftover.key
             has_changed = call.values[0] != match.leftover.values[0] or UNKNOWN in call.values[0]
+            is_own = request.branch.framework is None and not request.branch.is_in_step
+            if is_own and match.leftover.error and not call.error and repetition is Repetition.HARMFUL:
+                warn_of_cleanup(PRECEDED_RETRY, journal.handler, split(key[0])[1])
         is_reported = (
             has_changed and repetition is not Repetition.HARMLESS and log.reports[call.site] < EVENTS_MAX
         )
