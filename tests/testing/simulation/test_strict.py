@@ -1,6 +1,7 @@
 """``simulate(strict=True)`` finds a broken contract in a test that never crashes or waits."""
 
 import asyncio
+import itertools
 from contextlib import suppress
 
 import pytest
@@ -185,3 +186,21 @@ async def test_a_parent_names_its_childs_fault_and_another_run_still_sleeps(ff):
         with pytest.raises(Stuck, match="gives 'stamp' other arguments"):
             await (await ff.submit(job, "parent")).result()
         await (await ff.submit(job, "sleeper")).result()
+
+
+@pytest.mark.slow
+async def test_a_stuck_parent_names_its_held_back_child_in_an_ordinary_simulation():
+    ff, numbers = FlowFabric("memory://", strict=True), itertools.count()
+
+    @ff.handler
+    async def child(task: Task):
+        await task.step("log", str, next(numbers))
+        await task.sleep(1)
+
+    @ff.handler
+    async def parent(task: Task):
+        await task.call(child)
+
+    async with simulate(ff):
+        with pytest.raises(Stuck, match=r"child \S+ never ends.*'log' other arguments"):
+            await (await ff.submit(parent)).result()

@@ -617,7 +617,8 @@ class Simulation:
                 f"timers left are: {', '.join(sorted(upcoming))}."
             )
             reasons = {topic: await self._why_stuck(topic) for topic in waited}
-            causes = [await self._why_stuck(execution_topic(one)) for one in broken[:5]]
+            held_back = broken or [run.execution_id async for run in self._app.runs(held_back=True)]
+            causes = [await self._why_stuck(execution_topic(one)) for one in held_back[:5]]
             for waiter in waiters:
                 reason = " ".join(dict.fromkeys([reasons[waiter.topic], *causes]))
                 waiter.time_out(Stuck(reason + (recurring if upcoming and not broken else "")))
