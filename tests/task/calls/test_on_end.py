@@ -342,7 +342,7 @@ async def test_a_call_that_a_cancellation_would_skip_gets_one_warning(ff, sim, c
 
 
 @pytest.mark.parametrize("has_compensation", [False, True])
-@pytest.mark.parametrize("block", ["finally", "except", "swallowed", "inside the step", "none"])
+@pytest.mark.parametrize("block", ["finally", "except", "swallowed", "inside the step", "usage", "none"])
 async def test_a_call_in_a_cancelled_handlers_clean_up_gets_the_warning(
     ff, sim, caplog, block, has_compensation
 ):
@@ -373,13 +373,15 @@ async def test_a_call_in_a_cancelled_handlers_clean_up_gets_the_warning(
         finally:
             if block == "finally":
                 await task.step("free", int)
+            if block == "usage":
+                await task.report_usage(tokens=1)
 
     run = await ff.submit(job)
     await began.wait()
     await run.cancel()
     await sim.settle()
     assert await run.state() == "cancelled"
-    assert caplog.text.count("task.on_end") == (block not in ("inside the step", "none"))
+    assert caplog.text.count("task.on_end") == (block not in ("inside the step", "usage", "none"))
 
 
 async def test_a_thread_that_outlives_its_cancelled_run_gets_the_warning(ff, sim, caplog):

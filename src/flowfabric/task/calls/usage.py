@@ -48,6 +48,7 @@ async def report_usage(
         alike=str(sorted(amounts.items())),
         fingerprint=None if is_inside_step() else digest_of,
         arguments=amounts,
+        survives_stop=True,
     )
     try:
         return await _report(runtime, budgets, amounts, journal_key)

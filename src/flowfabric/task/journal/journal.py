@@ -176,6 +176,7 @@ class Journal(Entries):
         fingerprint: Callable[[str, Any], int] | None = None,
         arguments: Any = None,
         repetition: Repetition = Repetition.HARMFUL,
+        survives_stop: bool = False,
     ) -> JournalKey:
         """Allocate the journal key for the next use of a name in the calling branch.
 
@@ -188,6 +189,7 @@ class Journal(Entries):
                 says what the call does. It is needed only after a failure.
             arguments: the arguments to hash, or a step's function with its arguments.
             repetition: what it means if a retry makes the call once more.
+            survives_stop: whether the call takes effect even in a handler that has been stopped.
 
         Raises:
             HeldBackInterrupt: it is unknown whether a failed attempt has made this call already.
@@ -207,7 +209,7 @@ class Journal(Entries):
             )
         lease = self.leased.lease
         if self.returned_failures is not None or lease.phase is Phase.SUSPENDED or lease.stop_reason:
-            self._note_handled_error(name, sys.exception() or branch.exception)
+            self._note_handled_error(name, sys.exception() or branch.exception, survives_stop=survives_stop)
         is_in_order = branch.is_calling
         if alike and not is_in_order:
             name = f"{name} {alike}"
@@ -236,13 +238,13 @@ class Journal(Entries):
                 scope.names |= {stored, journal_key[0]}
         return journal_key
 
-    def _note_handled_error(self, name: str, handled: BaseException | None) -> None:
+    def _note_handled_error(self, name: str, handled: BaseException | None, *, survives_stop: bool) -> None:
         """Take note of the exception that the caller of a call is handling, such as a cancellation."""
         if self.returned_failures is not None:
             self.returned_failures.note_call(handled)
         lease, is_unwinding = self.leased.lease, handled is not None and not isinstance(handled, Exception)
         is_own = is_unwinding and self.branch().framework is None  # Users cannot move a framework's call.
-        is_stopped = lease.is_refused and not self.branch().is_in_step
+        is_stopped = lease.is_refused and not (survives_stop or self.branch().is_in_step)
         if is_own and (lease.phase is Phase.SUSPENDED or is_stopped) and not lease.is_rehearsal:
             warn_of_cleanup(MAY_BE_SKIPPED, self.handler, name)
 
