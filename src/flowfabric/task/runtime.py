@@ -173,6 +173,10 @@ class Runtime:
         )
         return digest_of("basis", facts)
 
+    def has_recorded_with_this_code(self) -> bool:
+        """Return whether the journal shows that this code, with this input, has recorded one of its calls."""
+        return bool(self._basis) and any(one.basis == self._basis for one in self.journal.recorded.values())
+
     def basis_in(self, branch: Branch) -> int:
         """Return the basis of a call's arguments (see ``matching.drift``), or 0 if they may vary."""
         # A stored exception has another traceback than the original, and handlers pass that on.

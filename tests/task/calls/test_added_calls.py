@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, FlowFabricError, Task
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import simulate
 
@@ -39,6 +39,7 @@ def shop(done, add=None, places=(), *, strict=True):
         await at("after")
         await asyncio.gather(book("car"), book("room"))
         await at("end")
+        booked.append("trip")
         await task.sleep(3_600)
         await task.step("ship", done.append, "ship")
 
@@ -55,7 +56,7 @@ async def test_compensations_run_with_their_values_and_the_added_call_has_no_eff
         await sim.deploy(shop(done, add, places.split(), strict=strict))
         await run.cancel()
         await sim.settle()
-        assert (await run.state(), done) == ("cancelled", ["charge", "refund", ["car", "room"]])
+        assert (await run.state(), done) == ("cancelled", ["charge", "refund", ["car", "room", "trip"]])
         cost = await sim.engine.execute(ReadCostArgs(execution_id=run.execution_id))
         assert (await run.notes(), await ff.runs(tags={"phase": "new"}).count(), cost.own) == ({}, 0, {})
 
@@ -108,3 +109,65 @@ async def test_a_rollback_that_has_reached_all_records_stops_at_a_new_note():
         await run.wait()
         assert "stop" in [step.name for step in await run.steps()]
         assert done == ["refund"]
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_deployed):
+    done = []
+
+    def charge():
+        if not done:
+            raise ConnectionError
+
+    def orders(*, can_refund):
+        ff = FlowFabric("memory://")
+
+        async def stop(run_id) -> None:
+            await ff.run(run_id).cancel()
+
+        @ff.handler(retries=1, backoff=1)
+        async def order(task: Task):
+            def refund():
+                if not can_refund:
+                    raise ConnectionError
+                done.append(status)
+
+            try:
+                await task.step("charge", charge)
+            except ConnectionError:
+                await task.step("alert", done.append, "alert")
+                raise
+            status = "paid"
+            await task.with_options(backoff=60).on_rollback("refund", refund)
+            await task.step("stop", stop, task.execution_id)
+            await task.note(phase="shipping")
+            status = "shipping"
+            await task.step("ship", done.append, "ship")
+
+        return ff
+
+    async with simulate(ff := orders(can_refund=not is_deployed)) as sim:
+        run = await ff.submit("order")
+        await sim.advance(5)
+        await sim.deploy(orders(can_refund=True))
+        await run.wait()
+        assert done == ["alert", "paid"]
+
+
+async def test_unchanged_code_does_not_get_past_a_note_that_was_refused():
+    ff, done = FlowFabric("memory://"), []
+
+    @ff.handler
+    async def save(task: Task):
+        place = "note"
+        try:
+            await task.note(text="x" * 3_000_000)
+        except FlowFabricError:
+            place = "file"
+        await task.step("save", str, place)
+        await task.on_rollback("remove", done.append, place)
+        raise ValueError
+
+    async with simulate(ff):
+        await (await ff.submit(save)).wait()
+        assert "note" not in done

@@ -4,8 +4,8 @@ Functions cannot be stored, so the journal records only that a compensation was 
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
 the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
 branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
-If records are still unreached then, the branches first pass over new notes and usage reports, which a
-deployment may have added.
+If calls that other code has recorded are still unreached then, the branches first pass over new notes and
+usage reports, which a deployment may have added.
 A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
@@ -327,10 +327,11 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
             ending = summary(error)
 
-    def has_reached_all() -> bool:
-        # A function may use variables that the handler has set just before it returned.
-        return running.done() if has_returned else not compensations.has_unreached
+    def is_at_added_call() -> bool:
+        is_short = (has_returned and not running.done()) or runtime.matcher.lacks_expected_call()
+        return is_short and may_be_other_code
 
+    may_be_other_code = not runtime.has_recorded_with_this_code()
     has_returned = runtime.claim.has_fixed_result
     journal.repeats_failures, gate.timers.fires_timeouts = not has_returned, False
     running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
@@ -338,11 +339,10 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         try:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
-                has_all = has_reached_all()
+                # A function may use variables that the handler has set just before it returned.
+                has_all = running.done() if has_returned else not compensations.has_unreached
                 if not await _is_at_work(runtime, at_locks=not has_all):
-                    if not compensations.passable or (
-                        has_reached_all() and not runtime.matcher.unreached_steps()
-                    ):
+                    if not (compensations.passable and is_at_added_call()):
                         break
                     while compensations.passable:
                         compensations.passable.pop(0).wake()

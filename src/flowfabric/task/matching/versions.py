@@ -252,6 +252,15 @@ class JournalGuard:
             calls.pop()
         return bool(calls) and calls[-1].recorded_at >= instant
 
+    def lacks_expected_call(self) -> bool:
+        """Return whether this run has yet to make a recorded call that was no reaction to a failure."""
+        return self.has_unreached_since(0) and not all(
+            self._is_reached(call)
+            or self._is_in_detour(call)
+            or call.ordinal in self.leftovers.get(call.name, ())
+            for call in reversed(self._unreached_calls)
+        )
+
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
         if self._journal.may_diverge():
