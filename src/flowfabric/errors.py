@@ -149,7 +149,9 @@ _SHOWN_AS: Final = {
     "one lock for each execution": "one lock for each run",
     "only for an execution": "only for a run",
     "other executions": "other runs",
-    "seconds or a timedelta: a schedule submits many executions": "seconds or a timedelta in a schedule",
+    "seconds or a timedelta: a schedule submits many executions": (
+        "seconds or a timedelta: a schedule submits many runs"
+    ),
     "the id of an execution": "the id of a run",
     "the same order in every run": "the same order in every re-run",
 }

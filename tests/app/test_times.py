@@ -46,7 +46,7 @@ async def test_times_that_are_probably_mistakes_are_refused(ff, sim):
     ]:
         with pytest.raises(InvalidInput, match=message):
             await ff.submit(waiting, **options)
-    with pytest.raises(InvalidInput, match="many executions"):
+    with pytest.raises(InvalidInput, match="many runs"):
         await ff.create_schedule("daily", Every(86_400), waiting, delay=sim.now)
 
 
