@@ -182,8 +182,8 @@ async def test_a_refused_frame_stops_a_request_whose_model_is_silent(app, store)
     other = FaultyStore(store.inner)
     other.close = other.now
     run = await submit(app, speaking(cancel_and_stall))
-    async with working(app):
-        await until(has_stopped.is_set)
+    async with working(app) as worker:
+        await until(lambda: has_stopped.is_set() and not worker.leases)
         assert await frames_of(run) == [START]
 
 
