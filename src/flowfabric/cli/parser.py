@@ -244,7 +244,7 @@ def _reading_verbs(verbs: Any) -> None:
     either.add_argument("--all", action="store_true", help="also print state changes, progress and notes")
 
     verb = _verb(verbs, "events", "print or follow the event log", "events:events", writes=False)
-    text = f"only these comma-separated event families: `{'`, `'.join(constants.EVENT_FAMILIES)}`"
+    text = f"only these comma-separated event families: `{', '.join(constants.EVENT_FAMILIES)}`"
     verb.add("--family NAMES", text, values.names, default=(), shown="all")
     verb.add("--tag KEY=VALUE", "only events of runs that had this tag", values.tag)
     _event_options(verb)
