@@ -1,4 +1,4 @@
-"""What an operator needs after a failure, over HTTP: older failures, dates, and the choices of a replay."""
+"""The pages for recovery, over HTTP: older failures, dates, and the choices of a replay."""
 
 import logging
 import re

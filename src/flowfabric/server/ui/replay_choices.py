@@ -27,7 +27,7 @@ CHECKED_MAX: Final = 100
 
 
 class ReplayChoices(NamedTuple):
-    """What the values of the form field ``journal`` would do to the runs that were checked."""
+    """The offered values of the form field ``journal``, and their refusals among the checked runs."""
 
     offered: list[str]
     refusals: dict[str, list[BulkRefusal]]
