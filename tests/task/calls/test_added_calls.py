@@ -7,6 +7,7 @@ import pytest
 from flowfabric import FlowFabric, FlowFabricError, Task
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import simulate
+from tests.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 
@@ -59,6 +60,18 @@ async def test_compensations_run_with_their_values_and_the_added_call_has_no_eff
         assert (await run.state(), done) == ("cancelled", ["charge", "refund", ["car", "room", "trip"]])
         cost = await sim.engine.execute(ReadCostArgs(execution_id=run.execution_id))
         assert (await run.notes(), await ff.runs(tags={"phase": "new"}).count(), cost.own) == ({}, 0, {})
+
+
+@everywhere
+@pytest.mark.parametrize("add", ADDITIONS)
+async def test_a_rollback_passes_over_added_calls_on_every_store(simulating, add):
+    done = []
+    async with simulating(ff := shop(done)) as sim:
+        run = await ff.submit("order")
+        await sim.deploy(shop(done, add, ["top", "between", "after", "branch", "end"]))
+        await run.cancel()
+        await sim.settle()
+        assert (await run.state(), done) == ("cancelled", ["charge", "refund", ["car", "room", "trip"]])
 
 
 @pytest.mark.parametrize("add", ADDITIONS)
