@@ -20,12 +20,13 @@ import zlib
 from abc import abstractmethod
 from collections.abc import Coroutine, Generator
 from contextlib import asynccontextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of
 from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
+from flowfabric.reruns.interrupts import is_interrupt
 from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
@@ -348,6 +349,9 @@ class BranchCoroutine(CoroutineWrapper):
             self._end()
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise ExitInBranch(f"{type(error).__name__} was raised in a branch of the handler") from error
+            if is_interrupt(error):
+                # The handler may unwind without awaiting this task, and asyncio would log that as an error.
+                self._task.add_done_callback(_retrieve_exception, context=Context())
             raise
         if self._parent_path is None and self._gate is not None and self._task.cancelling():
             # The parent only waits for this task, but a second cancellation ends that wait.
@@ -364,6 +368,11 @@ class BranchCoroutine(CoroutineWrapper):
             gate.code.tasks.discard(self._task)
             if self._parent_path is not None:
                 gate.code.remove_branch(self._branch.path, self._parent_path)
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled():
+        task.exception()
 
 
 class BranchingRun(HandlerRun):

@@ -31,6 +31,13 @@ class LeaseLostInterrupt(Interrupt):
     """The lease is lost, so another worker may be running the execution. No outcome may be reported."""
 
 
+def is_interrupt(error: BaseException) -> bool:
+    """Return whether an exception is an interrupt, or a group that holds nothing else."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_interrupt, error.exceptions))
+    return isinstance(error, Interrupt)
+
+
 @dataclass(slots=True)
 class Unwinding:
     """The state of a handler run from its first interrupt on; see ``unwinding``.

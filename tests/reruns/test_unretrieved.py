@@ -1,0 +1,39 @@
+"""asyncio reports a task's own error that nobody has retrieved, and never an interrupt."""
+
+import asyncio
+import gc
+
+import pytest
+
+from flowfabric import Task
+
+
+async def fail():
+    raise ValueError("of the handler's own")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_only_the_own_errors_of_a_rehearsed_handler_are_logged(ff, simulating, caplog, fails):
+    outcomes = iter(["no number", "1"])
+
+    @ff.handler(retries=1)
+    async def job(task: Task):
+        if fails:
+            await asyncio.wait([asyncio.create_task(fail())])
+        timer = asyncio.create_task(task.sleep(60))
+        try:
+            await task.step("parse", lambda: int(next(outcomes)))
+        finally:
+            await task.step("report", int)
+        await timer
+
+    gc.collect()
+    caplog.clear()
+    async with simulating(ff):
+        await (await ff.submit(job)).result()
+    for record in caplog.records:
+        if record.name != "asyncio":
+            record.exc_info = record.args = None  # They keep the handler's tasks alive.
+    gc.collect()
+    logged = {record.exc_info[0] for record in caplog.records if record.name == "asyncio"}
+    assert logged == ({ValueError} if fails else set())
