@@ -24,7 +24,7 @@ from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.calls import engine_code
-from flowfabric.reruns.interrupts import Interrupt
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.threads import HandlerThread, run_in_thread
 from flowfabric.reruns.unwinding import AWAITED_S, end_tasks, unwinding_of
 from flowfabric.task import SyncTask, Task
@@ -34,8 +34,10 @@ from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
 from flowfabric.task.decoded import keep_arguments
+from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
+from flowfabric.task.matching.cancellation_clauses import skipped_clause
 from flowfabric.worker.failures import (
     FINAL,
     category_of,
@@ -262,6 +264,7 @@ class Invocation:
             if runtime.next_round is not None and value is not runtime.next_round:
                 raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
         except BaseException as error:
+            self._warn_of_skipped_clause(run, error)
             await self._end_steps(runtime, error)
             raise
         if not self.leased.lease.is_continued_later:
@@ -270,6 +273,13 @@ class Invocation:
         if runtime.has("journal"):
             await self._end_journal(runtime, value)
         return value
+
+    def _warn_of_skipped_clause(self, run: BranchingRun, error: BaseException) -> None:
+        lease = self.leased.lease
+        if lease.is_rehearsal or lease.claim.rollback or not isinstance(error, ExecutionSuspendedInterrupt):
+            return
+        if place := skipped_clause(error, run.package):
+            warn_of_cleanup(SKIPS_CLAUSE, self.handler, place, remedy="on_rollback")
 
     async def _end_journal(self, runtime: Runtime, value: Any) -> None:
         """Finish the journal of a handler that has returned, and run its ``on_end`` functions."""
