@@ -12,15 +12,16 @@ async def fail():
     raise ValueError("of the handler's own")
 
 
+@pytest.mark.parametrize("start", [asyncio.create_task, asyncio.gather, asyncio.shield])
 @pytest.mark.parametrize("fails", [False, True])
-async def test_only_the_own_errors_of_a_rehearsed_handler_are_logged(ff, simulating, caplog, fails):
+async def test_only_the_own_errors_of_a_rehearsed_handler_are_logged(ff, simulating, caplog, fails, start):
     outcomes = iter(["no number", "1"])
 
     @ff.handler(retries=1)
     async def job(task: Task):
         if fails:
             await asyncio.wait([asyncio.create_task(fail())])
-        timer = asyncio.create_task(task.sleep(60))
+        timer = start(task.sleep(60))
         try:
             await task.step("parse", lambda: int(next(outcomes)))
         finally:
@@ -36,4 +37,5 @@ async def test_only_the_own_errors_of_a_rehearsed_handler_are_logged(ff, simulat
             record.exc_info = record.args = None  # They keep the handler's tasks alive.
     gc.collect()
     logged = {record.exc_info[0] for record in caplog.records if record.name == "asyncio"}
+    logged.discard(asyncio.CancelledError)  # asyncio reports every abandoned gather that was cancelled.
     assert logged == ({ValueError} if fails else set())

@@ -8,6 +8,7 @@ providers see no exception. Its log records are dropped, and its time is added t
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
@@ -18,7 +19,7 @@ from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.engine.outages import current_guard
 from flowfabric.reruns.branches import UNORDERED, current_branch
-from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt
+from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, is_interrupt
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.worker.invocation import Invocation
@@ -61,6 +62,7 @@ async def rehearse(
         The failure of a dependency that could not be opened. It ends the retry, as it would have without a
         rehearsal, and the next attempt rehearses instead.
     """
+    logging.getLogger("asyncio").addFilter(_reports_no_interrupt)
     real, lease = leased.lease, _RehearsalLease(leased.lease, rehearsal)
     engine = RehearsalEngine(leased.engine, leased.namespace, lease, outage)
     invocation = _RehearsedInvocation(
@@ -88,6 +90,12 @@ async def rehearse(
     await leased.report_pool_wait()
     outcome = running.result() if has_ended and not rehearsal.has_begun else None
     return outcome if isinstance(outcome, Failed) else None
+
+
+def _reports_no_interrupt(record: logging.LogRecord) -> bool:
+    """Drop the report of a ``gather`` or ``shield`` that was interrupted before the handler awaited it."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not (error is not None and is_interrupt(error) and "never retrieved" in str(record.msg))
 
 
 class _RehearsalLease(Lease):
