@@ -18,7 +18,7 @@ MAY_BE_SKIPPED: Final = (
     "is cancelled or expires"
 )
 SKIPS_CLAUSE: Final = (
-    "the handler %r has an except CancelledError block at %s, which is skipped if the run is cancelled "
+    "the handler %r has an except CancelledError block at %s, which can be skipped if the run is cancelled "
     "while it waits"
 )
 PRECEDED_RETRY: Final = (
