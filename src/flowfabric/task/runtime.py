@@ -175,7 +175,8 @@ class Runtime:
 
     def has_recorded_with_this_code(self) -> bool:
         """Return whether the journal shows that this code, with this input, has recorded one of its calls."""
-        return bool(self._basis) and any(one.basis == self._basis for one in self.journal.recorded.values())
+        basis = self.leased.stored_fingerprint(self._basis)
+        return bool(basis) and any(one.basis == basis for one in self.journal.recorded.values())
 
     def basis_in(self, branch: Branch) -> int:
         """Return the basis of a call's arguments (see ``matching.drift``), or 0 if they may vary."""
