@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from flowfabric import FlowFabric, FlowFabricError, Task
+from flowfabric.codec.encryption import Encrypt
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import simulate
 from tests.simulations import everywhere
@@ -167,8 +168,9 @@ async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_d
         assert done == ["alert", "paid"]
 
 
-async def test_unchanged_code_does_not_get_past_a_note_that_was_refused():
-    ff, done = FlowFabric("memory://"), []
+@pytest.mark.parametrize("codec", [None, Encrypt({"key": b"1" * 32})])
+async def test_unchanged_code_does_not_get_past_a_note_that_was_refused(codec):
+    ff, done = FlowFabric("memory://", codec=codec), []
 
     @ff.handler
     async def save(task: Task):
@@ -184,3 +186,113 @@ async def test_unchanged_code_does_not_get_past_a_note_that_was_refused():
     async with simulate(ff):
         await (await ff.submit(save)).wait()
         assert "note" not in done
+
+
+async def refunds_after_a_deployment(body):
+    """Run a handler until its refund has failed, and finish the rollback with the new code."""
+    done = []
+
+    def orders(is_new):
+        ff = FlowFabric("memory://")
+
+        def refund():
+            if not is_new:
+                raise ConnectionError
+            done.append("refund")
+
+        async def stop(run_id) -> None:
+            await ff.run(run_id).cancel()
+
+        @ff.handler
+        async def order(task: Task):
+            async def ship():
+                await task.sleep(1)
+                await task.step("stop", stop, task.execution_id)
+                await task.note(phase="shipping")
+                await task.on_rollback("recall", done.append, "recall")
+                await task.step("ship", done.append, "ship")
+
+            await task.with_options(backoff=600).on_rollback("refund", refund)
+            await body(task, ship, is_new)
+
+        return ff
+
+    async with simulate(ff := orders(is_new=False), strict=False) as sim:
+        run = await ff.submit("order")
+        await sim.advance(5)
+        await sim.deploy(orders(is_new=True))
+        await run.wait()
+        assert await run.state() == "cancelled"
+    return done
+
+
+@pytest.mark.parametrize("removed", ["note", "usage", "step"])
+async def test_a_removed_call_leads_no_rollback_past_the_stop(removed):
+    calls = ADDITIONS | {"note": lambda task: task.note(old=1), "step": lambda task: task.step("log", int)}
+
+    async def body(task, ship, is_new):
+        if not is_new:
+            await calls[removed](task)
+        await ship()
+
+    assert await refunds_after_a_deployment(body) == ["refund"]
+
+
+async def test_an_added_note_leads_no_other_branch_past_the_stop():
+    undone = []
+
+    async def body(task, ship, is_new):
+        async def book():
+            if is_new:
+                await task.note(is_booking=True)
+            undone.append(await task.step("book", str, "room"))
+
+        undone.clear()
+        await task.gather(book(), ship())
+
+    assert (await refunds_after_a_deployment(body), undone) == (["refund"], ["room"])
+
+
+@pytest.mark.parametrize("place", ["before", "after"])
+async def test_a_rollback_passes_an_added_note_under_a_semaphore(place):
+    async def body(task, ship, is_new):
+        turn = asyncio.Semaphore()
+
+        async def book(item):
+            async with turn:
+                if is_new and place == "before":
+                    await task.note(item=item)
+                await task.on_rollback("free", str, item)
+                if is_new and place == "after":
+                    await task.note(item=item)
+
+        await asyncio.gather(*map(book, "abc"))
+        await ship()
+
+    async with asyncio.timeout(20):
+        assert await refunds_after_a_deployment(body) == ["refund"]
+
+
+async def test_a_rollback_passes_the_added_notes_between_steps_of_one_millisecond():
+    done = []
+
+    def imports(is_new):
+        ff = FlowFabric("memory://")
+
+        @ff.handler
+        async def load(task: Task):
+            for row in range(12):
+                if is_new:
+                    await task.note(row=row)
+                await task.step("insert", int, row)
+            await task.on_rollback("drop", done.append, "drop")
+            await task.sleep(3_600)
+
+        return ff
+
+    async with simulate(ff := imports(is_new=False)) as sim:
+        run = await ff.submit("load")
+        await sim.deploy(imports(is_new=True))
+        await run.cancel()
+        await sim.settle()
+        assert done == ["drop"]

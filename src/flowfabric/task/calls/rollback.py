@@ -4,7 +4,7 @@ Functions cannot be stored, so the journal records only that a compensation was 
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
 the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
 branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
-If calls that other code has recorded are still unreached then, the branches first pass over new notes and
+Until they have reached the last calls that other code has recorded, the branches pass over new notes and
 usage reports, which a deployment may have added.
 A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
@@ -327,11 +327,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         except BaseException as error:  # noqa: BLE001 - the handler's outcome does not affect the rollback
             ending = summary(error)
 
-    def is_at_added_call() -> bool:
-        is_short = (has_returned and not running.done()) or runtime.matcher.lacks_expected_call()
-        return is_short and may_be_other_code
-
-    may_be_other_code = not runtime.has_recorded_with_this_code()
+    is_same_code = functools.cache(runtime.has_recorded_with_this_code)
     has_returned = runtime.claim.has_fixed_result
     journal.repeats_failures, gate.timers.fires_timeouts = not has_returned, False
     running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
@@ -341,11 +337,13 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
             while time.monotonic() < until:
                 # A function may use variables that the handler has set just before it returned.
                 has_all = running.done() if has_returned else not compensations.has_unreached
-                if not await _is_at_work(runtime, at_locks=not has_all):
-                    if not (compensations.passable and is_at_added_call()):
-                        break
-                    while compensations.passable:
-                        compensations.passable.pop(0).wake()
+                goes_on = await _is_at_work(runtime, at_locks=not has_all)
+                if compensations.passable and not is_same_code():
+                    goes_on |= await _pass_added_calls(
+                        runtime, must_return=has_returned and not running.done()
+                    )
+                if not goes_on:
+                    break
                 if has_all and not gate.is_busy:
                     until = min(until, time.monotonic() + GRACE_S)
         finally:
@@ -356,6 +354,24 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
             pass
     journal.repeats_failures = False
     return ending
+
+
+async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
+    """Wake the branches whose new call precedes recorded ones, and return whether the re-run goes on.
+
+    Any other new call may be the place where the run was stopped. It is passed only if the run's last call
+    cannot be reached otherwise, as when that call follows the end of the branch.
+    """
+    if await _is_at_work(runtime, at_locks=False):
+        return True
+    passable, lacks_last_call = runtime.journal.compensations.passable, runtime.matcher.lacks_last_call
+    added = [blocked for blocked, path in passable.items() if lacks_last_call(path)]
+    if not added and (must_return or lacks_last_call(None)):
+        added = list(passable)
+    for blocked in added:
+        del passable[blocked]
+        blocked.wake()
+    return bool(added)
 
 
 async def _is_at_work(runtime: Runtime, *, at_locks: bool) -> bool:

@@ -48,7 +48,8 @@ class Compensations:
         cut_groups: the task groups that a stop has cut short. None outside a rollback.
         doubtful: the names of the compensations that follow such a group, by the keys of their ``UNDO``.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
-        passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked.
+        passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked,
+            each with the path of its branch.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
 
@@ -74,7 +75,7 @@ class Compensations:
         self.cut_groups = CutGroups() if is_rollback else None
         self.doubtful: dict[JournalKey, str] = {}
         self.replay = Member("rollback", 0) if is_rollback else None
-        self.passable: list[Join] = []
+        self.passable: dict[Join, str] = {}
         self.undoing = CancelScope() if is_rollback else None
 
     @property

@@ -346,7 +346,7 @@ class Journal(Entries):
         self.require_unstopped(call.branch)
         if call.log is not None:
             await call.log.gate.begin(call.gated, is_wait=False)
-        self.compensations.passable.append(passed := Join())
+        self.compensations.passable[passed := Join()] = call.branch.path
         await park(replay, passed)
 
     def require_unstopped(self, branch: Branch) -> None:

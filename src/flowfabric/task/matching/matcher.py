@@ -167,9 +167,9 @@ class Matcher:
         """Return whether the run has yet to reach a call that was recorded at or after a time."""
         return self.is_rerun and self.guard.has_unreached_since(instant)
 
-    def lacks_expected_call(self) -> bool:
-        """Return whether this run has yet to make a recorded call that was no reaction to a failure."""
-        return self.is_rerun and self.guard.lacks_expected_call()
+    def lacks_last_call(self, path: str | None) -> bool:
+        """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
+        return self.is_rerun and self.guard.lacks_last_call(path)
 
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""

@@ -53,6 +53,7 @@ The code that started that task may still be on its way to the recorded steps.
 """
 POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
+_REPORTS: Final = frozenset({Role.NOTES, Role.REPLY, Role.TAGS, Role.USAGE})
 
 
 class JournalGuard:
@@ -90,7 +91,7 @@ class JournalGuard:
     def release(self) -> None:
         """Drop the entries, because the run has ended."""
         self._entries, self.received_sets = (), ReceivedSets()
-        self._calls_by_path, self._unreached_calls = {}, []
+        self._calls_by_path, self._last_calls, self._unreached_calls = {}, {}, []
 
     def compare(
         self,
@@ -252,14 +253,9 @@ class JournalGuard:
             calls.pop()
         return bool(calls) and calls[-1].recorded_at >= instant
 
-    def lacks_expected_call(self) -> bool:
-        """Return whether this run has yet to make a recorded call that was no reaction to a failure."""
-        return self.has_unreached_since(0) and not all(
-            self._is_reached(call)
-            or self._is_in_detour(call)
-            or call.ordinal in self.leftovers.get(call.name, ())
-            for call in reversed(self._unreached_calls)
-        )
+    def lacks_last_call(self, path: str | None) -> bool:
+        """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
+        return not all(map(self._is_reached, self._last_calls.get(path, ())))
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
@@ -348,6 +344,23 @@ class JournalGuard:
             if role_of(entry) in roles.CALLS and (path := _path_of(entry)) is not None:
                 calls[path].append(entry)
         return calls
+
+    @cached_property
+    def _last_calls(self) -> dict[str | None, list[JournalEntry]]:
+        """The last calls of each branch and of the run, except for reports and reactions to failures.
+
+        There may be several, because entries of the same millisecond have no order.
+        """
+        last: dict[str | None, list[JournalEntry]] = defaultdict(list)
+        for entry, is_detour in self.with_detours():
+            role, path = role_of(entry), _path_of(entry)
+            is_expected = role in roles.CALLS and role not in _REPORTS and not is_detour
+            if is_expected and path is not None and not roles.is_in_step(path):
+                for calls in last[path], last[None]:
+                    if calls and calls[-1].recorded_at < entry.recorded_at:
+                        calls.clear()
+                    calls.append(entry)
+        return last
 
     @cached_property
     def _unreached_calls(self) -> list[JournalEntry]:
