@@ -65,7 +65,9 @@ class World:
         self._trial, self._task, self._worker = trial, task, current_worker.get()
         assert (running.get(), tenant.get(None)) == (task.execution_id, task.tags.get("pairs.tenant"))
         assert tenant.get(None) == ("acme" if job["name"] == "for acme" else None)
-        first = Execution(task.kind, job["name"], trial.life)
+        # A debounced run, whose lock is its submitter's key, may begin only during a later life.
+        submitter = trial.ledger.executions.get(task.lock) if task.kind == "independent" else None
+        first = Execution(task.kind, job["name"], submitter.life if submitter else trial.life)
         generation = task.idempotency_key.rpartition("/")[2]
         self.execution = trial.ledger.executions.setdefault(f"{task.execution_id}/{generation}", first)
 
