@@ -44,7 +44,8 @@ _PROBLEM: Final[Schema] = {
 }
 _HEADER: Final[Schema] = {"type": "string", "maxLength": 256, "pattern": "^[!-~]*$"}
 _REQUEST_ID: Final = Parameter(
-    "A request id. Send the same value when retrying after a lost response.", _HEADER
+    "A request id. Send the same value when retrying after a lost response.",
+    _HEADER | {"pattern": "^[ -~]*$"},
 )
 _LAST_EVENT_ID: Final = Parameter(
     "The id of the last message processed. The stream resumes after it, without gaps.", _HEADER

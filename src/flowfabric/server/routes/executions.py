@@ -25,7 +25,7 @@ from flowfabric.contracts.leases import (
     RevokeLeaseResult,
     WorkGranted,
 )
-from flowfabric.contracts.limits import PAGE_ROWS_MAX, U16_MAX
+from flowfabric.contracts.limits import PAGE_ROWS_MAX, U16_MAX, U64_MAX
 from flowfabric.contracts.reads import (
     ExecutionInfo,
     GetExecutionResultArgs,
@@ -60,7 +60,7 @@ EXECUTION = "/v1/executions/{execution_id}"
     query={
         "partition": whole_number("which partition to list", 0, U16_MAX, required=True),
         "cursor": text("the last id of the previous page"),
-        "limit": whole_number("maximum number of rows, capped at 1000", 0, 10**15),
+        "limit": whole_number("maximum number of rows, capped at 1000", 0, U64_MAX),
     },
 )
 async def list_executions(request: ApiRequest) -> Response:
