@@ -8,6 +8,7 @@ route's function never has to.
 
 from __future__ import annotations
 
+import re
 from contextlib import asynccontextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -91,6 +92,7 @@ class ApiRoute(Route):
         # Idempotency keys and signal names are the only path parameters that may contain slashes.
         path = row.path.replace("{key}", "{key:path}").replace("/signals/{name}", "/signals/{name:path}")
         super().__init__(path, self.respond, methods=[row.method], name=row.endpoint.__name__)
+        self.path_regex = re.compile(self.path_regex.pattern, re.DOTALL)  # A key may contain a line break.
         self.row = row
         self._service = service
 
