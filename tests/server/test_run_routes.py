@@ -224,3 +224,12 @@ async def test_a_page_takes_the_same_store_calls_for_any_number_of_runs():
 )
 async def test_a_wrong_query_is_refused(client, query):
     assert (await client.get(f"/v1/{query}")).status_code == 400
+
+
+async def test_a_key_with_a_line_break_reaches_its_route(api):
+    response = await api.get("/v1/runs/by-key/a%0Ab")
+    assert response.headers.get("content-type") == "application/json"
+
+
+async def test_a_malformed_parameter_is_refused_even_if_another_makes_it_needless(api):
+    assert (await api.get("/v1/changes?worker=w&topics=all")).status_code == 400

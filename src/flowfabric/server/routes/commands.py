@@ -213,10 +213,11 @@ async def wait_for_change(request: ApiRequest) -> Response:
     if EVENT_STREAM in request.http.headers.get("accept", ""):
         return await live_response(request, lambda mark: ChangeSource(request.service.changes, mark))
     wait_ms = request.query_number("wait_ms", 0, WAIT_MS_MAX)
+    wants_topics = request.query_number("topics", 0, 1)
     if (worker := request.query("worker")) is not None:
         turn = request.service.remote_workers.wait(request.own_namespace, worker[:NAME_CHARS_MAX], wait_ms)
         return request.respond({"mark": "turn" if await request.wait_for(turn) else ""})
-    if request.query_number("topics", 0, 1):
+    if wants_topics:
         change = request.service.topics.next(request.query("after"), wait_ms, request.principal.namespace)
         mark, digests = await request.wait_for(change)
         return request.respond({"mark": mark, "topics": format_digests(digests)})
