@@ -5,6 +5,7 @@ import csv
 import io
 import json
 import logging
+import re
 from dataclasses import dataclass
 from urllib.parse import quote
 
@@ -17,6 +18,7 @@ from flowfabric.core.payload_marks import CLASS_KEY
 from flowfabric.core.records import Payload, key_for
 from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.engine import Engine
+from flowfabric.server.openapi import openapi_document
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import RecordingStore
 from tests.server.conftest import ID
@@ -233,3 +235,12 @@ async def test_a_key_with_a_line_break_reaches_its_route(api):
 
 async def test_a_malformed_parameter_is_refused_even_if_another_makes_it_needless(api):
     assert (await api.get("/v1/changes?worker=w&topics=all")).status_code == 400
+
+
+async def test_request_ids(api):
+    """The server accepts exactly the characters that its OpenAPI document allows."""
+    parameters = openapi_document()["paths"]["/v1/commands/ping"]["post"]["parameters"]
+    [pattern] = [one["schema"]["pattern"] for one in parameters if one["name"] == "Idempotency-Key"]
+    for key, status in {"!order-7~": 200, "order 7": 200, "order\t7": 400}.items():
+        response = await api.post("/v1/commands/ping", json={}, headers={"Idempotency-Key": key})
+        assert (response.status_code, bool(re.match(pattern, key))) == (status, status == 200)
