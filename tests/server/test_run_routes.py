@@ -244,3 +244,13 @@ async def test_request_ids(api):
     for key, status in {"!order-7~": 200, "order 7": 200, "order\t7": 400}.items():
         response = await api.post("/v1/commands/ping", json={}, headers={"Idempotency-Key": key})
         assert (response.status_code, bool(re.match(pattern, key))) == (status, status == 200)
+
+
+@pytest.mark.parametrize("action", ["signals", "requests"])
+async def test_a_path_below_a_key_is_also_a_key_and_has_no_further_methods(ff, sim, api, action):
+    run, _ = await started(ff, sim, idempotency_key=f"7/{action}/paid")
+    path = f"/v1/runs/by-key/7/{action}/paid"
+    assert (await api.get(path)).json()["execution_id"] == run.execution_id
+    for method in ("PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"):
+        response = await api.request(method, path)
+        assert (response.status_code, response.headers["allow"]) == (405, "GET, HEAD, POST")
