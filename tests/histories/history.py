@@ -59,8 +59,6 @@ class History:
         self._names, self._states, self._submitted_ids = {}, {}, []
         self._untagged_forks = {}
         """The customers of the forks of children, which have no tags, so that an erasure names their ids."""
-        self._trimmed_early = set()
-        """The runs that retention removed before their events, which keep their texts until they are due."""
 
     def __str__(self):
         return "\n  ".join(self.lines) + "\n"
@@ -321,8 +319,6 @@ class History:
             is_due = is_terminal(run) and max(run.completed_at + kept_ms, run.keyed_until or 0) <= now
             if run.execution_id not in left and not is_due:
                 raise Fault(f"retention has removed {self._name(run)} early")
-            if run.execution_id not in left and run.completed_at + retention_ms > now:
-                self._trimmed_early.add(run.execution_id)
         # Examining each record, whatever the indexes say, must find nothing more to remove.
         periods = {"retention_ms": retention_ms, "failed_retention_ms": failed_ms}
         for run in await self._runs():
@@ -400,10 +396,7 @@ class History:
 
     async def _require_erased(self, marker):
         stored = await dump(self.sim.engine.store)
-        events = [
-            one for one in stored["events"] if one["event"].get("execution_id") not in self._trimmed_early
-        ]
-        items = [*stored["records"].items(), *stored["rows"], *events, *stored["frames"].items()]
+        items = [*stored["records"].items(), *stored["rows"], *stored["events"], *stored["frames"].items()]
         items += [(self._name(run), await self._input(run)) for run in await self._runs()]
         if left := [item for item in items if marker in repr(item)]:
             raise Fault(f"an erasure has left {marker} in {len(left)} places, such as {str(left[-1])[:400]}")
@@ -417,11 +410,6 @@ class History:
             await self.erase(customer)
         if violations := (await audit(self.sim.engine)).violations:
             raise Fault(f"the audit reports {violations[0]}")
-        if self._trimmed_early:
-            await self._trim(0, None)
-            self._trimmed_early.clear()
-            for customer in CUSTOMERS:
-                await self._require_erased(marker_of(customer))
 
 
 def _place(run):
