@@ -37,5 +37,6 @@ async def test_only_the_own_errors_of_a_rehearsed_handler_are_logged(ff, simulat
             record.exc_info = record.args = None  # They keep the handler's tasks alive.
     gc.collect()
     logged = {record.exc_info[0] for record in caplog.records if record.name == "asyncio"}
-    logged.discard(asyncio.CancelledError)  # asyncio reports every abandoned gather that was cancelled.
-    assert logged == ({ValueError} if fails else set())
+    # asyncio reports every abandoned gather that was cancelled.
+    cancelled = {asyncio.CancelledError} if start is asyncio.gather else set()
+    assert logged == cancelled | ({ValueError} if fails else set())
