@@ -54,6 +54,9 @@ class Server:
 
     def __init__(self, **settings: str) -> None:
         self.settings = QUICK | {name.replace("_", "-"): value for name, value in settings.items()}
+        if settings.get("cluster_enabled") == "yes":
+            # The default, 10,000 above the server's port, may belong to a client or to another server.
+            self.settings["cluster-port"] = str(free_port())
         self.password = settings.get("requirepass")
         self.folder = Path(tempfile.mkdtemp(prefix="flowfabric-vk-"))
         self.socket = str(self.folder / "socket")
@@ -273,7 +276,6 @@ class Cluster:
             one = Server(
                 port=str(port),
                 cluster_enabled="yes",
-                cluster_port=str(free_port()),
                 cluster_node_timeout=FORMING_TIMEOUT_MS,
                 cluster_replica_validity_factor="0",
                 **settings,
