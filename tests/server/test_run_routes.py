@@ -254,3 +254,4 @@ async def test_a_path_below_a_key_is_also_a_key_and_has_no_further_methods(ff, s
     for method in ("PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"):
         response = await api.request(method, path)
         assert (response.status_code, response.headers["allow"]) == (405, "GET, HEAD, POST")
+    assert set(openapi_document()["paths"][f"/v1/runs/by-key/{{key}}/{action}/{{name}}"]) == {"get", "post"}

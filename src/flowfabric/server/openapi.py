@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 VERSION: Final = "3.1.0"
 _TEXT: Final = "text/plain"
+_BY_KEY: Final = "/v1/runs/by-key/{key}"
 _PROBLEM: Final[Schema] = {
     "type": "object",
     "description": "An error response.",
@@ -67,7 +68,19 @@ def openapi_document() -> dict[str, Any]:
             schemas, forms = (plain, [JSON, MSGPACK]) if row.form is Form.PLAIN else (public, [JSON])
             described = describe_route(row, name, schemas, forms)
             paths.setdefault(row.path, {})[row.method.lower()] = described
+    _add_reads_below_key(paths, plain)
     return document_of(paths, public.found | plain.found)
+
+
+def _add_reads_below_key(paths: dict[str, dict[str, Any]], schemas: Schemas) -> None:
+    """Document GET on the paths below a key, where it reads the run of a longer key with slashes."""
+    read = next(route for route in ROUTES if route.path == _BY_KEY)
+    for route in ROUTES:
+        if route.path.startswith(f"{_BY_KEY}/"):
+            name = f"{read.endpoint.__name__}_containing_{route.path.split('/')[-2]}"
+            summary = f"Read the run whose key is the whole path after by-key/. Prefer GET {_BY_KEY}."
+            row = replace(read, path=route.path, summary=summary)
+            paths[route.path]["get"] = describe_route(row, name, schemas, [JSON, MSGPACK])
 
 
 def document_of(paths: dict[str, dict[str, Any]], schemas: dict[str, Schema]) -> dict[str, Any]:
