@@ -71,6 +71,10 @@ class RetentionPolicy(NamedTuple):
         period = _flow_period(flow, progress)
         return self.longest(RetentionHold(period, ended_at), RetentionHold(NO_PERIOD, ended_at + least_ms))
 
+    def is_removed_before_events(self, execution: Execution) -> bool:
+        """Return whether an execution's period is shorter than that of the event log."""
+        return execution.outcome in FAILURES and self.length_ms(FAILED_PERIOD) < self.retention_ms
+
     def recheck_ms(self, hold: RetentionHold) -> int:
         """Return the time between two examinations of a record that another execution holds."""
         if hold == WHILE_OPEN:

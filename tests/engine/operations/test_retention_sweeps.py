@@ -15,7 +15,7 @@ from flowfabric.core.records import Execution, FlowProgress
 from flowfabric.engine.duties.loop import sweep
 from flowfabric.engine.duties.table import retention_duties
 from flowfabric.stores.base import Change, Commit
-from flowfabric.testing.dump import all_records
+from flowfabric.testing.dump import all_records, dump
 from tests.simulations import on
 
 pytestmark = pytest.mark.slow
@@ -182,3 +182,36 @@ async def test_runs_that_others_keep_do_not_use_up_the_limit_of_a_pass(ff, sim):
     await (await anext(aiter(ff.runs(state="failed")))).delete()
     assert not await by_hand(sim, 0, DAY_MS, limit=2)
     assert await ff.runs().count() == 6
+
+
+async def stored_events(sim):
+    return [stored["event"] for stored in (await dump(sim.engine.store))["events"]]
+
+
+@ON_STORES
+@pytest.mark.parametrize("trim", [by_hand, by_duties])
+@pytest.mark.parametrize("shape", ["run", "flow", "fork", "submitter", "hook", "child"])
+async def test_a_failure_s_text_stays_in_the_log_exactly_as_long_as_its_run(ff, sim, trim, shape):
+    await fail(ff, sim, shape)
+    before = await stored_events(sim)
+    await sim.advance(timedelta(hours=2))
+    await trim(sim, DAY_MS, HOUR_MS)
+    after = await stored_events(sim)
+    with_text = {event["execution_id"] for event in after if "out of paper" in str(event)}
+    assert with_text == {run.execution_id async for run in ff.runs(state="failed")}
+    assert [event["name"] for event in after[: len(before)]] == [event["name"] for event in before]
+
+
+async def test_an_interrupted_removal_of_a_failure_erases_the_text_and_keeps_the_tags(ff, sim, monkeypatch):
+    async def lose_connection(*_):
+        raise ConnectionResetError
+
+    await ff.submit("letter", True, tags={"office": "north"})
+    await sim.advance(timedelta(hours=2))
+    with monkeypatch.context() as patch:
+        patch.setattr(type(sim.engine.store), "rewrite_events", lose_connection)
+        await by_duties(sim, DAY_MS, HOUR_MS)
+    assert "out of paper" in str(await stored_events(sim))
+    await by_hand(sim, DAY_MS, HOUR_MS)
+    [failed] = [event for event in await stored_events(sim) if event["name"] == "failed"]
+    assert (failed["data"]["failure_reason"], failed["tags"]) == ("", {"office": "north"})

@@ -146,10 +146,15 @@ def request_mark(envelope: Envelope) -> str:
 
 def erased(event: Event) -> Event:
     """Return an event of a deleted execution without its tags, and without texts that may hold its data."""
-    if event.family is Family.OPERATOR:
-        return replace(event, tags={})
+    return replace(event, tags={}, data={} if event.family is Family.TAG else without_texts(event).data)
+
+
+def without_texts(event: Event) -> Event:
+    """Return an event without texts that may hold its execution's data. Subscribers still see its tags."""
+    if event.family in (Family.OPERATOR, Family.TAG):
+        return event
     data = {
         name: "" if isinstance(value, str) and name not in KEPT_IN_EVENTS else value
         for name, value in event.data.items()
     }
-    return replace(event, tags={}, data={} if event.family is Family.TAG else data)
+    return replace(event, data=data)

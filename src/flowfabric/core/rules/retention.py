@@ -18,6 +18,7 @@ Invariants:
 - An execution is kept while it has waiters, even after they have been woken, and until its failure hook
   has ended.
 - Failed and expired executions may be kept longer than others, so that an operator can investigate them.
+  If their period is shorter, their events lose their texts, because no deletion could find those later.
 - Callers cannot shorten the deployment's retention. A policy's ``retention_ttl_ms`` and the window of an
   idempotency key can only lengthen it.
 """
@@ -69,9 +70,9 @@ ORPHAN_CHECK_MS: Final = 30 * DAY_MS
 
 GONE, KEPT, REMOVING, REMOVED = "gone", "kept", "removing", "removed"
 MAY_BE_NEEDED: Final = "may_be_needed"
-"""The result for an execution whose retention period has passed, but that has dependants or readers.
+"""The result for an execution whose retention period has passed, but that the rule cannot delete alone.
 
-The caller must walk the execution's tree before the deletion can begin or continue.
+It has dependants or readers, whose tree the caller must walk, or events whose texts the caller must erase.
 """
 
 
@@ -96,7 +97,9 @@ def remove_execution(work: Work, args: RemoveExecutionArgs) -> RetentionSettled:
     if execution.removing_since is None and not _is_deletable(work, execution, args):
         return RetentionSettled(action=KEPT)
     has_relatives = execution.is_awaited or execution.fork_ids or execution.hook_ids
-    if (has_relatives or may_have_children(execution)) and args.tree_hold is None and not args.is_requested:
+    leaves_events = policy_of(args).is_removed_before_events(execution)
+    needs_caller = has_relatives or may_have_children(execution) or leaves_events
+    if needs_caller and args.tree_hold is None and not args.is_requested:
         return RetentionSettled(action=MAY_BE_NEEDED)
     if _remove_records(work, args.execution_id, args.keys) and args.last:
         publish_tags(work, execution, "cleared", execution.tags)

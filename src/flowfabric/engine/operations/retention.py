@@ -35,6 +35,7 @@ from flowfabric.core.records import (
     kind_of,
 )
 from flowfabric.core.retention import NO_HOLD, WHILE_OPEN, RetentionPolicy, is_keyed
+from flowfabric.core.rules.deletions import without_texts
 from flowfabric.core.rules.retention import (
     GONE,
     KEPT,
@@ -136,7 +137,10 @@ async def trim_execution(engine: Context, args: TrimExecutionArgs, envelope: Env
     begun = await decide_one(engine, removal, envelope)
     if begun.action != REMOVING:
         return begun
-    # The root's record goes last, so that the next sweep finds the dependants after an interruption.
+    # The root's record goes last, so that the next sweep continues after an interruption.
+    rewrite_events = getattr(engine.store, "rewrite_events", None)
+    if rewrite_events and policy_of(removal).is_removed_before_events(root):
+        await rewrite_events([args.execution_id], without_texts)
     executions = 0
     async for page in dependant_pages(engine, root):
         trims = [replace(args, execution_id=dependant.execution_id) for dependant in page]
