@@ -296,3 +296,46 @@ async def test_a_rollback_passes_the_added_notes_between_steps_of_one_millisecon
         await run.cancel()
         await sim.settle()
         assert done == ["drop"]
+
+
+async def undone_after_a_deployment(simulating, body):
+    """Deploy while a handler waits, cancel its run, and return the names of the compensations that ran."""
+    done = []
+
+    def orders(is_new):
+        ff = FlowFabric("memory://", strict=True)
+
+        @ff.handler
+        async def order(task: Task):
+            await body(task, lambda name: task.on_rollback(name, done.append, name), is_new)
+
+        return ff
+
+    async with simulating(ff := orders(is_new=False)) as sim:
+        run = await ff.submit("order")
+        await sim.advance(5)
+        await sim.deploy(orders(is_new=True))
+        await run.cancel()
+        await sim.settle()
+        assert await run.state() == "cancelled"
+    return done
+
+
+@everywhere
+@pytest.mark.parametrize("change", ["new stage", "new branch", "removed sleep"])
+async def test_a_passed_note_that_leads_to_no_record_adds_no_compensation(simulating, change):
+    async def body(task, on_rollback, is_new):
+        async def insure(where):
+            if is_new and change == where:
+                await task.note(phase="insuring")
+                await on_rollback("uninsure")
+                await task.step("insure", int)
+
+        await on_rollback("refund")
+        await task.gather(task.step("pack", int), insure("new branch"))
+        await insure("new stage")
+        if not (is_new and change == "removed sleep"):
+            await task.sleep(3_600)
+        await insure("removed sleep")
+
+    assert await undone_after_a_deployment(simulating, body) == ["refund"]

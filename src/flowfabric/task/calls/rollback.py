@@ -5,7 +5,8 @@ recover the functions, a rollback re-runs the handler. Recorded calls return the
 the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
 branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
 Until they have reached the last calls that other code has recorded, the branches pass over new notes and
-usage reports, which a deployment may have added.
+usage reports, which a deployment may have added. If the run's last call is not reached even so, nothing shows
+that the run ever got past those, and the unstored compensations found since are dropped.
 A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
@@ -353,6 +354,8 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         while await _is_at_work(runtime, at_locks=False) and time.monotonic() < until:
             pass
     journal.repeats_failures = False
+    if compensations.unstored_before_passing is not None and runtime.matcher.lacks_last_call(None):
+        compensations.unstored = compensations.unstored_before_passing
     return ending
 
 
@@ -364,10 +367,13 @@ async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
     """
     if await _is_at_work(runtime, at_locks=False):
         return True
-    passable, lacks_last_call = runtime.journal.compensations.passable, runtime.matcher.lacks_last_call
+    compensations = runtime.journal.compensations
+    passable, lacks_last_call = compensations.passable, runtime.matcher.lacks_last_call
     added = [blocked for blocked, path in passable.items() if lacks_last_call(path)]
     if not added and (must_return or lacks_last_call(None)):
         added = list(passable)
+    if added and compensations.unstored_before_passing is None:
+        compensations.unstored_before_passing = dict(compensations.unstored)
     for blocked in added:
         del passable[blocked]
         blocked.wake()

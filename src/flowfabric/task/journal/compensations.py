@@ -50,10 +50,12 @@ class Compensations:
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked,
             each with the path of its branch.
+        unstored_before_passing: a copy of ``unstored`` from before the first of those was woken, or None.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
 
     before_new_call: Callable[[], Awaitable[None]] | None = None
+    unstored_before_passing: dict[JournalKey, Compensation] | None = None
     is_caught_up = False
 
     def __init__(self, journal: Sequence[JournalEntry], claim: ClaimedWork) -> None:
