@@ -339,3 +339,30 @@ async def test_a_passed_note_that_leads_to_no_record_adds_no_compensation(simula
         await insure("removed sleep")
 
     assert await undone_after_a_deployment(simulating, body) == ["refund"]
+
+
+@everywhere
+@pytest.mark.parametrize("place", ["before a group", "at a member's end"])
+async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(simulating, place):
+    async def body(task, on_rollback, is_new):
+        async def book():
+            await on_rollback("free")
+            if is_new and place == "at a member's end":
+                await task.note(is_booked=True)
+
+        async def trip():
+            if is_new and place == "before a group":
+                await task.note(phase="booking")
+            await task.gather(book(), book())
+
+        async def pay():
+            await task.gather(trip())
+            await on_rollback("refund")
+
+        async def remind():
+            await task.sleep(2)
+            await task.sleep(3_600)
+
+        await task.gather(pay(), remind())
+
+    assert await undone_after_a_deployment(simulating, body) == ["refund", "free", "free"]

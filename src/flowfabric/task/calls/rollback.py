@@ -363,14 +363,14 @@ async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
     """Wake the branches whose new call precedes recorded ones, and return whether the re-run goes on.
 
     Any other new call may be the place where the run was stopped. It is passed only if the run's last call
-    cannot be reached otherwise, as when that call follows the end of the branch.
+    or a stored compensation cannot be reached otherwise, as when it follows the end of the branch.
     """
     if await _is_at_work(runtime, at_locks=False):
         return True
     compensations = runtime.journal.compensations
     passable, lacks_last_call = compensations.passable, runtime.matcher.lacks_last_call
     added = [blocked for blocked, path in passable.items() if lacks_last_call(path)]
-    if not added and (must_return or lacks_last_call(None)):
+    if not added and (must_return or compensations.has_unreached or lacks_last_call(None)):
         added = list(passable)
     if added and compensations.unstored_before_passing is None:
         compensations.unstored_before_passing = dict(compensations.unstored)
