@@ -25,7 +25,7 @@ from flowfabric.contracts.quotas import (
 )
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.states import LaneState
-from flowfabric.core.commands import TrimExecutionArgs
+from flowfabric.core.commands import ReadRoomArgs, SettleQuotaHeadroomArgs, TrimExecutionArgs
 from flowfabric.core.indexes import WAITING
 from flowfabric.core.records import (
     Admission,
@@ -543,3 +543,25 @@ async def test_waiters_in_an_idle_lane_leave_a_quotas_slot_to_another_lane(bed, 
     await bed.complete(claim)
     await bed.advance(1 if is_paused else RECHECK_MS)
     assert await claim_some(bed) == [last]
+
+
+@pytest.mark.parametrize("passes", [1, 2, 3])
+async def test_concurrent_passes_that_saw_no_waiter_do_not_strand_one_that_arrives_later(bed, passes):
+    quota_id = await new_quota(bed, rate=1)
+    await limited(bed)
+    [claim] = await claim_work(bed)
+    await bed.complete(claim)
+    await bed.settle()
+    waiter, identity = await limited(bed), quota_identity(quota_id)
+    assert isinstance(await ask(bed, quota_id, waiter), AdmissionRateExceeded)
+    [seen] = await bed.engine.execute_unrestricted([ReadRoomArgs(quota_identity=identity, page=1)])
+    assert await bed.store.count_index(WAITING, quota_id) == 0
+
+    assert await claim_some(bed) == []
+    assert await bed.store.count_index(WAITING, quota_id) == 1
+    end = SettleQuotaHeadroomArgs(
+        quota_identity=identity, wake_count=seen.wake_count, unblocked=0, more=False
+    )
+    await bed.engine.execute_unrestricted([end] * passes)
+    await bed.advance(WINDOW_MS + RECHECK_MS)
+    assert await claim_some(bed) == [waiter]

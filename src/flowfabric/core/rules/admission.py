@@ -437,6 +437,7 @@ def settle_quota_headroom(work: Work, args: SettleQuotaHeadroomArgs) -> Settled:
         return Settled(action="done")
     quota.waiting = False
     quota.waking_at = work.now
+    quota.wake_count += 1  # A concurrent pass that began while the flag was set is not the final one.
     return Settled(action="more")
 
 
