@@ -19,6 +19,12 @@ def _late_cancellation(monkeypatch):
     monkeypatch.setattr(groups, "POLL_S", 0.1)
 
 
+@pytest.fixture(autouse=True)
+def _no_background_renewal(monkeypatch):
+    """A renewal that finds the run cancelled stops the whole handler, so no group is cut short alone."""
+    monkeypatch.setattr("flowfabric.testing.simulation.runner.CHORES_S", 3_600)
+
+
 async def in_asyncio(*functions):
     async with asyncio.TaskGroup() as group:
         for function in functions:
