@@ -342,7 +342,7 @@ async def test_a_passed_note_that_leads_to_no_record_adds_no_compensation(simula
 
 
 @everywhere
-@pytest.mark.parametrize("place", ["before a group", "at a member's end"])
+@pytest.mark.parametrize("place", ["before a group", "at a member's end", "in an earlier group"])
 async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(simulating, place):
     async def body(task, on_rollback, is_new):
         async def book():
@@ -355,7 +355,12 @@ async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(sim
                 await task.note(phase="booking")
             await task.gather(book(), book())
 
+        async def quote():
+            if is_new and place == "in an earlier group":
+                await task.note(phase="quoting")
+
         async def pay():
+            await task.gather(quote())
             await task.gather(trip())
             await on_rollback("refund")
 
@@ -366,3 +371,81 @@ async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(sim
         await task.gather(pay(), remind())
 
     assert await undone_after_a_deployment(simulating, body) == ["refund", "free", "free"]
+
+
+@everywhere
+@pytest.mark.parametrize("change", ["removed compensation", "removed in a member", "note in a sibling"])
+async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(simulating, change):
+    done = []
+
+    def orders(is_new):
+        ff = FlowFabric("memory://", strict=True)
+
+        @ff.handler
+        async def order(task: Task):
+            phase = "packed"
+
+            def refund():
+                if not is_new:
+                    raise ConnectionError
+                done.append(phase)
+
+            async def book():
+                await task.step("book", int)
+                if is_new and change == "note in a sibling":
+                    await task.note(is_booked=True)
+
+            async def pay():
+                await task.gather(book())
+                await task.with_options(backoff=600).on_rollback("refund", refund)
+
+            async def label(where):
+                if not is_new and change == where:
+                    await task.on_rollback("unlabel", int)
+
+            async def ship():
+                nonlocal phase
+                await task.sleep(1)
+                await label("removed compensation")
+                await task.gather(label("removed in a member"))
+                await task.sleep(1)
+                await task.step("pack", lambda: ff.run(task.execution_id).cancel())
+                await task.note(phase="shipping")
+                phase = "shipping"
+                await task.on_rollback("recall", done.append, "recall")
+
+            await task.gather(pay(), ship())
+
+        return ff
+
+    async with simulating(ff := orders(is_new=False)) as sim:
+        run = await ff.submit("order")
+        await sim.advance(5)
+        await sim.deploy(orders(is_new=True))
+        await sim.advance(2_000)
+        assert (await run.state(), done) == ("cancelled", ["packed"])
+
+
+@everywhere
+@pytest.mark.parametrize("is_in_member", [False, True])
+async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it(ff, sim, is_in_member):
+    done = []
+
+    @ff.handler(retries=1)
+    async def order(task: Task):
+        phase, is_first = "packed", task.attempt == 0
+        await task.on_rollback("refund", lambda: done.append(phase))
+        if is_first:
+            await task.on_rollback("close ticket", int)
+            raise ConnectionError
+
+        async def ship():
+            nonlocal phase
+            await task.note(phase="shipping")
+            phase = "shipping"
+
+        await task.step("pack", lambda: ff.run(task.execution_id).cancel())
+        await (task.gather(ship()) if is_in_member else ship())
+
+    view = await (await ff.submit(order)).wait()
+    assert (view.failure_category, done) == ("rollback_failed", ["packed"])

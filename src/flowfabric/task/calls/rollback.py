@@ -59,7 +59,7 @@ from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.step_options import StepOptions
@@ -230,7 +230,7 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
     if claim.has_fixed_result:
         compensations.keep_on_end()
     unreached = sorted(compensations.unreached | compensations.inherited)
-    missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
+    missing = _not_undone(runtime, unreached)
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
@@ -262,6 +262,11 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
         names = ", ".join(repr(name) for name, _ in failed)
         subject = "on_end" if claim.has_fixed_result else "the rollback"
         raise ExceptionGroup(f"{subject} could not run {names}", [error for _, error in failed])
+
+
+def _not_undone(runtime: Runtime, journal_keys: Iterable[JournalKey]) -> list[JournalKey]:
+    """Return the keys of those compensations that have not run yet."""
+    return [key for key in journal_keys if attachment_key(key, Role.UNDO, 0) not in runtime.journal.recorded]
 
 
 def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:
@@ -362,15 +367,18 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
 async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
     """Wake the branches whose new call precedes recorded ones, and return whether the re-run goes on.
 
-    Any other new call may be the place where the run was stopped. It is passed only if the run's last call
-    or a stored compensation cannot be reached otherwise, as when it follows the end of the branch.
+    Any other new call may be the place where the run was stopped. It is passed only if a later compensation
+    or the run's last call cannot be reached otherwise, as when it follows the end of the branch.
     """
     if await _is_at_work(runtime, at_locks=False):
         return True
     compensations = runtime.journal.compensations
     passable, lacks_last_call = compensations.passable, runtime.matcher.lacks_last_call
     added = [blocked for blocked, path in passable.items() if lacks_last_call(path)]
-    if not added and (must_return or compensations.has_unreached or lacks_last_call(None)):
+    if not added and (missing := _not_undone(runtime, compensations.unreached)):
+        nearest = runtime.matcher.nearest_before(missing, passable.values())
+        added = [blocked for blocked, path in passable.items() if path in nearest]
+    if not added and (must_return or lacks_last_call(None)):
         added = list(passable)
     if added and compensations.unstored_before_passing is None:
         compensations.unstored_before_passing = dict(compensations.unstored)

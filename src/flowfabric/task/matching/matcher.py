@@ -21,7 +21,7 @@ from flowfabric.task.matching.leftovers.retries import Retries
 from flowfabric.task.matching.versions import JournalGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import Branch
@@ -170,6 +170,10 @@ class Matcher:
     def lacks_last_call(self, path: str | None) -> bool:
         """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
         return self.is_rerun and self.guard.lacks_last_call(path)
+
+    def nearest_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
+        """Of the branches whose last call precedes one of some entries, return those nearest to it."""
+        return self.guard.nearest_before(journal_keys, paths)
 
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""
