@@ -68,8 +68,8 @@ def passes(extras: list[str], tests: list[str], folder: Path) -> bool:
     )
     tools = [one for one in EXTRAS["dev"] if not one.startswith(unneeded)]
     ours = f".[{','.join({*ENVIRONMENTS['main'][0], *extras})}]"
-    install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]
-    subprocess.run([python, *install, "-c", pins, "-e", ours, *tools], cwd=ROOT, check=True)
+    install = [ROOT / "requirements" / "install", folder, "--quiet"]
+    subprocess.run([*install, "-c", pins, "-e", ours, *tools], cwd=ROOT, check=True)
     return (
         subprocess.run([python, "-m", "pytest", "-q", "--tb=short", *tests], cwd=ROOT, check=False).returncode
         == 0
