@@ -427,8 +427,8 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
 
 
 @everywhere
-@pytest.mark.parametrize("is_in_member", [False, True])
-async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it(ff, sim, is_in_member):
+@pytest.mark.parametrize("place", ["handler", "member", "task"])
+async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it(ff, sim, place):
     done = []
 
     @ff.handler(retries=1)
@@ -445,7 +445,34 @@ async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it
             phase = "shipping"
 
         await task.step("pack", lambda: ff.run(task.execution_id).cancel())
-        await (task.gather(ship()) if is_in_member else ship())
+        await {"handler": lambda call: call, "member": task.gather, "task": asyncio.gather}[place](ship())
 
     view = await (await ff.submit(order)).wait()
     assert (view.failure_category, done) == ("rollback_failed", ["packed"])
+
+
+@everywhere
+async def test_every_branch_before_an_unreached_compensation_passes_its_note(simulating):
+    freed = []
+
+    async def body(task, on_rollback, is_new):
+        async def book(seat):
+            await task.step("book", int)
+            if is_new:
+                await task.note(seat=seat)
+            seats.append(seat)
+
+        async def pay():
+            await task.gather(book("a"))
+            await task.sleep(1)
+            await on_rollback("refund")
+
+        async def remind():
+            await task.sleep(2)
+            await task.sleep(3_600)
+
+        seats = []
+        await task.on_rollback("free", lambda: freed.extend(sorted(seats)))
+        await task.gather(book("b"), pay(), remind())
+
+    assert (await undone_after_a_deployment(simulating, body), freed) == (["refund"], ["a", "b"])

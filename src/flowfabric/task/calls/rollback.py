@@ -59,7 +59,7 @@ from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util import arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.step_options import StepOptions
@@ -230,7 +230,7 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
     if claim.has_fixed_result:
         compensations.keep_on_end()
     unreached = sorted(compensations.unreached | compensations.inherited)
-    missing = _not_undone(runtime, unreached)
+    missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
@@ -262,11 +262,6 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
         names = ", ".join(repr(name) for name, _ in failed)
         subject = "on_end" if claim.has_fixed_result else "the rollback"
         raise ExceptionGroup(f"{subject} could not run {names}", [error for _, error in failed])
-
-
-def _not_undone(runtime: Runtime, journal_keys: Iterable[JournalKey]) -> list[JournalKey]:
-    """Return the keys of those compensations that have not run yet."""
-    return [key for key in journal_keys if attachment_key(key, Role.UNDO, 0) not in runtime.journal.recorded]
 
 
 def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:
@@ -375,9 +370,9 @@ async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
     compensations = runtime.journal.compensations
     passable, lacks_last_call = compensations.passable, runtime.matcher.lacks_last_call
     added = [blocked for blocked, path in passable.items() if lacks_last_call(path)]
-    if not added and (missing := _not_undone(runtime, compensations.unreached)):
-        nearest = runtime.matcher.nearest_before(missing, passable.values())
-        added = [blocked for blocked, path in passable.items() if path in nearest]
+    if not added and compensations.has_unreached:
+        earlier = runtime.matcher.branches_before(compensations.unreached, passable.values())
+        added = [blocked for blocked, path in passable.items() if path in earlier]
     if not added and (must_return or lacks_last_call(None)):
         added = list(passable)
     if added and compensations.unstored_before_passing is None:

@@ -171,9 +171,9 @@ class Matcher:
         """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
         return self.is_rerun and self.guard.lacks_last_call(path)
 
-    def nearest_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
-        """Of the branches whose last call precedes one of some entries, return those nearest to it."""
-        return self.guard.nearest_before(journal_keys, paths)
+    def branches_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
+        """Return those of the branches whose last call was recorded no later than one of some entries."""
+        return self.guard.branches_before(journal_keys, paths)
 
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""

@@ -257,23 +257,21 @@ class JournalGuard:
         """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
         return not all(map(self._is_reached, self._last_calls.get(path, ())))
 
-    def nearest_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
-        """Of the branches whose last call precedes one of some entries, return those nearest to it.
+    def branches_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
+        """Return those of the branches whose last call was recorded no later than one of some entries.
 
-        The nearest branches share the most enclosing branches with the entry.
+        A branch that has neither calls nor one of the entries below it stands where its parent does.
         """
-        latest: dict[str, int] = {}
-        for journal_key in journal_keys:
-            entry = self._journal.recorded[journal_key]
-            for outer in "", *roles.enclosing_paths(_path_of(entry) or ""):
-                latest[outer] = max(latest.get(outer, 0), entry.recorded_at)
-        by_depth: dict[int, set[str]] = defaultdict(set)
-        for path in paths:
-            since = self._last_call_at(path)
-            for depth, outer in enumerate(("", *roles.enclosing_paths(path))):
-                if outer in latest and latest[outer] >= since:
-                    by_depth[depth].add(path)
-        return by_depth[max(by_depth, default=0)]
+        entries = [self._journal.recorded[journal_key] for journal_key in journal_keys]
+        latest = max(entry.recorded_at for entry in entries)
+        owners = {"", *chain.from_iterable(roles.enclosing_paths(_path_of(one) or "") for one in entries)}
+
+        def is_before(path: str) -> bool:
+            if calls := self._last_calls.get(path):
+                return calls[-1].recorded_at <= latest or self.lacks_last_call(path)
+            return path in owners or is_before(_parent_of(path))
+
+        return set(filter(is_before, paths))
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
@@ -339,13 +337,6 @@ class JournalGuard:
                 return journal_key
             recorded.popleft()
         return None
-
-    def _last_call_at(self, path: str) -> int:
-        """Return when a branch's last call was recorded, or else the last call before its group, or 0."""
-        if calls := self._last_calls.get(path):
-            return 0 if self.lacks_last_call(path) else calls[-1].recorded_at
-        group = roles.innermost_group(path)
-        return 0 if group is None else self._last_call_at(roles.split(group[0])[0])
 
     def _is_reached(self, call: JournalEntry) -> bool:
         return call.ordinal % WAIT_ORDINAL_STRIDE < self._ordinals.get(call.name, 0)
