@@ -58,6 +58,7 @@ test-typescript: $(READY) ## generate, type-check and run the TypeScript client;
 	@$(PY) -m pytest tests/examples/typescript_client.py $(ARGS)
 
 test-versions: $(READY) ## test the oldest and newest Python, servers and libraries; ARGS="--help" says what it needs
+	@$(TRY_UV)
 	@$(PY) -m tests.project.versions --jobs $(JOBS) $(ARGS)
 
 check: $(READY) ## format and lint of all code, types and imports of the source, and its lines by folder
@@ -116,6 +117,7 @@ fuzz: $(READY) ## send a server 20,000 requests that it should mostly refuse
 	@$(PY) -m tests.fuzz $(ARGS)
 
 lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows, and test with them
+	@$(TRY_UV)
 	@$(PY) -m tests.project.lower_bounds $(ARGS)
 
 docs: $(READY) ## regenerate the reference pages
