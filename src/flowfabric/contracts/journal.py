@@ -152,6 +152,8 @@ class JournalEntry(Value):
     """A digest of the code and the data from which the call's arguments came, or 0 if they may vary."""
     is_on_end: bool = False
     """Whether the entry registers a compensation that also runs after success."""
+    sequence: tuple[Amount, Amount] | None = None
+    """The lease's epoch and the write's number, which order the entries of one millisecond, if known."""
 
 
 class CachedEntry(Value):

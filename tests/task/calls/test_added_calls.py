@@ -205,8 +205,9 @@ async def refunds_after_a_deployment(body):
 
         @ff.handler
         async def order(task: Task):
-            async def ship():
-                await task.sleep(1)
+            async def ship(*, sleeps=True):
+                if sleeps:
+                    await task.sleep(1)
                 await task.step("stop", stop, task.execution_id)
                 await task.note(phase="shipping")
                 await task.on_rollback("recall", done.append, "recall")
@@ -227,13 +228,14 @@ async def refunds_after_a_deployment(body):
 
 
 @pytest.mark.parametrize("removed", ["note", "usage", "step"])
-async def test_a_removed_call_leads_no_rollback_past_the_stop(removed):
+@pytest.mark.parametrize("sleeps", [True, False])
+async def test_a_removed_call_leads_no_rollback_past_the_stop(removed, sleeps):
     calls = ADDITIONS | {"note": lambda task: task.note(old=1), "step": lambda task: task.step("log", int)}
 
     async def body(task, ship, is_new):
         if not is_new:
             await calls[removed](task)
-        await ship()
+        await ship(sleeps=sleeps)
 
     assert await refunds_after_a_deployment(body) == ["refund"]
 
@@ -375,7 +377,9 @@ async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(sim
 
 @everywhere
 @pytest.mark.parametrize("change", ["removed compensation", "removed in a member", "note in a sibling"])
-async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(simulating, change):
+@pytest.mark.parametrize("pause", ["sleep", "steps", "signal"])
+async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(simulating, change, pause):
+    """Without the sleeps, all entries have the same time."""
     done = []
 
     def orders(is_new):
@@ -399,16 +403,25 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
                 await task.gather(book())
                 await task.with_options(backoff=600).on_rollback("refund", refund)
 
+            async def take_time():
+                if pause == "sleep":
+                    await task.sleep(1)
+                elif pause == "signal":
+                    await task.wait_for_signal("go")
+                else:
+                    for _ in range(10):
+                        await task.step("weigh", int)
+
             async def label(where):
                 if not is_new and change == where:
                     await task.on_rollback("unlabel", int)
 
             async def ship():
                 nonlocal phase
-                await task.sleep(1)
+                await take_time()
                 await label("removed compensation")
                 await task.gather(label("removed in a member"))
-                await task.sleep(1)
+                await take_time()
                 await task.step("pack", lambda: ff.run(task.execution_id).cancel())
                 await task.note(phase="shipping")
                 phase = "shipping"
@@ -420,6 +433,9 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
 
     async with simulating(ff := orders(is_new=False)) as sim:
         run = await ff.submit("order")
+        for _ in range(2 * (pause == "signal")):
+            await sim.settle()
+            await run.signal("go")
         await sim.advance(5)
         await sim.deploy(orders(is_new=True))
         await sim.advance(2_000)

@@ -41,6 +41,7 @@ class JournalRecord(Record):
     ended_at: int | None = None
     """The time at which a step failed, if that was before ``recorded_at``."""
     is_on_end: bool = False
+    sequence: tuple[int, int] | None = None
 
     @property
     def identity(self) -> str:

@@ -93,7 +93,7 @@ def copy_journal(work: Work, args: CopyJournalArgs) -> bool:
         cancel(work, work.edit(fork), "its original was rolled back while its journal was copied", "fork")
         return False
     copies = [
-        replace(entry, execution_id=args.fork_id, generation=0, position=position)
+        replace(entry, execution_id=args.fork_id, generation=0, position=position, sequence=None)
         for position, entry in enumerate(entries, args.offset)
     ]
     fork = work.edit(fork)

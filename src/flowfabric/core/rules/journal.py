@@ -130,6 +130,7 @@ def _record(
             ordinal=args.ordinal,
             kind=kind,
             recorded_at=work.now,
+            sequence=_sequence(work, execution),
             value=value,
             wake_at=wake_at,
             failed_try=failed_try,
@@ -167,6 +168,15 @@ def _record(
             requested_kind=role or kind,
         )
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop, era=era)
+
+
+def _sequence(work: Work, execution: Execution) -> tuple[int, int] | None:
+    """Return a new entry's place among the numbered writes, or None if it is concurrent with them."""
+    if work.presented_writes is not None:
+        execution_id, writes = work.presented_writes
+        if execution_id == execution.execution_id and writes.number:
+            return execution.lease_epoch, writes.number
+    return (execution.lease_epoch + 1, 0) if execution.lease is None else None
 
 
 def _count_compensation(work: Work, execution: Execution, entry: JournalRecord) -> None:
@@ -276,6 +286,7 @@ def journal_waitpoint(
             ordinal=args.journal_ordinal,
             kind=JournalKind.STEP,
             recorded_at=work.now,
+            sequence=_sequence(work, execution),
             value=_encode((published, "json")),
             role=Role.WAITPOINT.value,
         )
@@ -345,6 +356,7 @@ def journal_wait(
             ordinal=pointer.ordinal,
             kind=pointer.kind,
             recorded_at=work.now,
+            sequence=_sequence(work, execution),
             started_at=min(starts, default=suspension.created_at),
             value=_encode(satisfying_signals(work, suspension)),
             timed_out=timed_out,
@@ -392,6 +404,7 @@ def journal_once(
         ordinal=journal_key[1],
         kind=JournalKind.WAIT if role == Role.WAIT else JournalKind.STEP,
         recorded_at=work.now,
+        sequence=_sequence(work, execution),
         started_at=started_at,
         value=msgspec.msgpack.encode(value),
         is_checked=is_checked,
@@ -459,4 +472,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         full_name=record.full_name,
         input_revision=record.input_revision,
         is_on_end=record.is_on_end,
+        sequence=record.sequence,
     )

@@ -263,12 +263,13 @@ class JournalGuard:
         A branch that has neither calls nor one of the entries below it stands where its parent does.
         """
         entries = [self._journal.recorded[journal_key] for journal_key in journal_keys]
-        latest = max(entry.recorded_at for entry in entries)
+        latest = _latest(entries)
         owners = {"", *chain.from_iterable(roles.enclosing_paths(_path_of(one) or "") for one in entries)}
 
         def is_before(path: str) -> bool:
             if calls := self._last_calls.get(path):
-                return calls[-1].recorded_at <= latest or self.lacks_last_call(path)
+                is_later = all(any(_precedes(entry, call) for call in calls) for entry in latest)
+                return not is_later or self.lacks_last_call(path)
             return path in owners or is_before(_parent_of(path))
 
         return set(filter(is_before, paths))
@@ -363,20 +364,15 @@ class JournalGuard:
 
     @cached_property
     def _last_calls(self) -> dict[str | None, list[JournalEntry]]:
-        """The last calls of each branch and of the run, except for reports and reactions to failures.
-
-        There may be several, because entries of the same millisecond have no order.
-        """
-        last: dict[str | None, list[JournalEntry]] = defaultdict(list)
+        """The last calls of each branch and of the run, except for reports and reactions to failures."""
+        calls: dict[str | None, list[JournalEntry]] = defaultdict(list)
         for entry, is_detour in self.with_detours():
             role, path = role_of(entry), _path_of(entry)
             is_expected = role in roles.CALLS and role not in _REPORTS and not is_detour
             if is_expected and path is not None and not roles.is_in_step(path):
-                for calls in last[path], last[None]:
-                    if calls and calls[-1].recorded_at < entry.recorded_at:
-                        calls.clear()
-                    calls.append(entry)
-        return last
+                calls[path].append(entry)
+                calls[None].append(entry)
+        return {path: _latest(entries) for path, entries in calls.items()}
 
     @cached_property
     def _unreached_calls(self) -> list[JournalEntry]:
@@ -427,6 +423,19 @@ def _path_of(entry: JournalEntry) -> str | None:
     """Return the path of an entry's branch, or None if an earlier release has stored only its digest."""
     name = roles.full_name_of(entry)
     return None if name is None else roles.split(name)[0]
+
+
+def _precedes(entry: JournalEntry, other: JournalEntry) -> bool:
+    """Return whether an entry is known to have been recorded before another one."""
+    if entry.recorded_at == other.recorded_at and entry.sequence and other.sequence:
+        return entry.sequence < other.sequence
+    return entry.recorded_at < other.recorded_at
+
+
+def _latest(entries: Sequence[JournalEntry]) -> list[JournalEntry]:
+    """Return the entries that precede none of the others."""
+    last = max(entries, key=lambda entry: (entry.recorded_at, entry.sequence or ()))
+    return [entry for entry in entries if not _precedes(entry, last)]
 
 
 def _is_own_work(entry: JournalEntry) -> bool:
