@@ -190,9 +190,9 @@ CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS
 
 REQUIRED: Final = CALLS - {Role.SLEEP, Role.WAIT, Role.RUN_CALL, Role.NOTES, Role.REPLY, Role.TAGS}
 """The calls that a re-run must reach before it begins a new call. Otherwise the code has changed."""
-ADDABLE: Final = frozenset(
-    {Role.NOTES, Role.REPLY, Role.TAGS, Role.USAGE, Role.RESERVATION, Role.COMPENSATION}
-)
+REPORTS: Final = frozenset({Role.NOTES, Role.REPLY, Role.TAGS, Role.USAGE})
+"""The calls that a rollback may pass over if they are new."""
+ADDABLE: Final = REPORTS | {Role.RESERVATION, Role.COMPENSATION}
 """The calls that a deployment may add anywhere. Once recorded, those in ``REQUIRED`` must be reached too."""
 ACTIONS: Final = (
     CALLS - (ADDABLE - {Role.REPLY, Role.TAGS}) - {Role.SLEEP, Role.WAIT, Role.WINNERS, Role.WAITPOINT}

@@ -188,7 +188,7 @@ async def test_unchanged_code_does_not_get_past_a_note_that_was_refused(codec):
         assert "note" not in done
 
 
-async def refunds_after_a_deployment(body):
+async def refunds_after_a_deployment(body, ends="cancelled"):
     """Run a handler until its refund has failed, and finish the rollback with the new code."""
     done = []
 
@@ -223,7 +223,7 @@ async def refunds_after_a_deployment(body):
         await sim.advance(5)
         await sim.deploy(orders(is_new=True))
         await run.wait()
-        assert await run.state() == "cancelled"
+        assert await run.state() == ends
     return done
 
 
@@ -375,6 +375,16 @@ async def test_a_rollback_passes_a_note_before_another_branch_s_compensation(sim
     assert await undone_after_a_deployment(simulating, body) == ["refund", "free", "free"]
 
 
+async def take_time(task, pause):
+    if pause == "sleep":
+        await task.sleep(1)
+    elif pause == "signal":
+        await task.wait_for_signal("go")
+    else:
+        for _ in range(10):
+            await task.step("weigh", int)
+
+
 @everywhere
 @pytest.mark.parametrize("change", ["removed compensation", "removed in a member", "note in a sibling"])
 @pytest.mark.parametrize("pause", ["sleep", "steps", "signal"])
@@ -403,25 +413,16 @@ async def test_a_rollback_does_not_pass_the_note_at_which_the_run_was_stopped(si
                 await task.gather(book())
                 await task.with_options(backoff=600).on_rollback("refund", refund)
 
-            async def take_time():
-                if pause == "sleep":
-                    await task.sleep(1)
-                elif pause == "signal":
-                    await task.wait_for_signal("go")
-                else:
-                    for _ in range(10):
-                        await task.step("weigh", int)
-
             async def label(where):
                 if not is_new and change == where:
                     await task.on_rollback("unlabel", int)
 
             async def ship():
                 nonlocal phase
-                await take_time()
+                await take_time(task, pause)
                 await label("removed compensation")
                 await task.gather(label("removed in a member"))
-                await take_time()
+                await take_time(task, pause)
                 await task.step("pack", lambda: ff.run(task.execution_id).cancel())
                 await task.note(phase="shipping")
                 phase = "shipping"
@@ -492,3 +493,63 @@ async def test_every_branch_before_an_unreached_compensation_passes_its_note(sim
         await task.gather(book("b"), pay(), remind())
 
     assert (await undone_after_a_deployment(simulating, body), freed) == (["refund"], ["a", "b"])
+
+
+@everywhere
+@pytest.mark.parametrize("place", ["before a group", "in a producer", "beside a background call"])
+async def test_a_later_call_beside_an_added_note_hides_no_recorded_step(simulating, place):
+    freed = []
+
+    async def body(task, on_rollback, is_new):
+        async def note():
+            for _ in range(2 * is_new):
+                await task.note(phase="booking")
+
+        async def book():
+            seats.append(await task.step("book", str, await wanted.get()))
+
+        async def produce():
+            for seat in "ab":
+                await note()
+                wanted.put_nowait(seat)
+
+        async def trip():
+            await produce()
+            await task.gather(book(), book())
+
+        async def remind():
+            await task.sleep(2)
+            await task.step("remind", int)
+
+        seats, wanted = [], asyncio.Queue()
+        await task.on_rollback("free", lambda: freed.extend(sorted(seats)))
+        if place == "before a group":
+            await task.gather(trip(), remind())
+        elif place == "in a producer":
+            await task.gather(produce(), book(), book(), remind())
+        else:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(task.step("upload", asyncio.sleep, 0.2))
+                await trip()
+        await task.wait_for_signal("never")
+
+    assert (await undone_after_a_deployment(simulating, body), freed) == ([], ["a", "b"])
+
+
+@pytest.mark.parametrize("group", ["gather", "asyncio", "race", "map"])
+async def test_a_call_removed_from_a_member_leads_no_rollback_past_the_note_after_its_group(group):
+    async def body(task, ship, is_new):
+        async def pack(_=None):
+            if not is_new:
+                await task.sleep(1)
+            await task.step("pack", int)
+
+        groups = {"gather": task.gather, "asyncio": asyncio.gather, "race": task.race}
+        await (task.map(pack, [1]) if group == "map" else groups[group](pack()))
+        if not is_new:
+            raise ValueError
+        await task.note(phase="shipping")
+        passed.append(group)
+
+    passed = []
+    assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])

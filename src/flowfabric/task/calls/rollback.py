@@ -4,9 +4,9 @@ Functions cannot be stored, so the journal records only that a compensation was 
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
 the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
 branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
-Until they have reached the last calls that other code has recorded, the branches pass over new notes and
-usage reports, which a deployment may have added. If the run's last call is not reached even so, nothing shows
-that the run ever got past those, and the unstored compensations found since are dropped.
+Under changed code, a branch passes over a new note or usage report while a call is unreached that was
+recorded after the entry that led to the note. If the last such call is not reached even so, nothing shows
+that the run ever got past the note, and the unstored compensations found since are dropped.
 A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
@@ -354,7 +354,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
         while await _is_at_work(runtime, at_locks=False) and time.monotonic() < until:
             pass
     journal.repeats_failures = False
-    if compensations.unstored_before_passing is not None and runtime.matcher.lacks_last_call(None):
+    if compensations.passing_to and runtime.matcher.last_unreached(compensations.passing_to):
         compensations.unstored = compensations.unstored_before_passing
     return ending
 
@@ -362,21 +362,21 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
 async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
     """Wake the branches whose new call precedes recorded ones, and return whether the re-run goes on.
 
-    Any other new call may be the place where the run was stopped. It is passed only if a later compensation
-    or the run's last call cannot be reached otherwise, as when it follows the end of the branch.
+    A branch that lacks its own last call goes first, because any other new call may be the place where the
+    run was stopped.
     """
     if await _is_at_work(runtime, at_locks=False):
         return True
     compensations = runtime.journal.compensations
-    passable, lacks_last_call = compensations.passable, runtime.matcher.lacks_last_call
-    added = [blocked for blocked, path in passable.items() if lacks_last_call(path)]
-    if not added and compensations.has_unreached:
-        earlier = runtime.matcher.branches_before(compensations.unreached, passable.values())
-        added = [blocked for blocked, path in passable.items() if path in earlier]
-    if not added and (must_return or lacks_last_call(None)):
-        added = list(passable)
-    if added and compensations.unstored_before_passing is None:
+    passable, matcher = compensations.passable, runtime.matcher
+    added = [blocked for blocked, (path, _) in passable.items() if matcher.lacks_last_call(path)]
+    if not added:
+        added = [blocked for blocked, (_, position) in passable.items() if matcher.last_unreached(position)]
+    if added and compensations.passing_to is None:
+        compensations.passing_to = matcher.last_unreached(None)
         compensations.unstored_before_passing = dict(compensations.unstored)
+    if not added and must_return:
+        added = list(passable)
     for blocked in added:
         del passable[blocked]
         blocked.wake()

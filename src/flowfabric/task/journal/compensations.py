@@ -49,13 +49,17 @@ class Compensations:
         doubtful: the names of the compensations that follow such a group, by the keys of their ``UNDO``.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked,
-            each with the path of its branch.
-        unstored_before_passing: a copy of ``unstored`` from before the first of those was woken, or None.
+            each with the path of its branch and the ``position`` at which it was called.
+        position: the entry whose outcome has led that re-run to the code that is running, if there is one.
+        passing_to: the last entry that was unreached when the first of those futures was woken for an entry.
+        unstored_before_passing: a copy of ``unstored`` from that time.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
     """
 
     before_new_call: Callable[[], Awaitable[None]] | None = None
-    unstored_before_passing: dict[JournalKey, Compensation] | None = None
+    position: JournalEntry | None = None
+    passing_to: JournalEntry | None = None
+    unstored_before_passing: dict[JournalKey, Compensation]
     is_caught_up = False
 
     def __init__(self, journal: Sequence[JournalEntry], claim: ClaimedWork) -> None:
@@ -77,7 +81,7 @@ class Compensations:
         self.cut_groups = CutGroups() if is_rollback else None
         self.doubtful: dict[JournalKey, str] = {}
         self.replay = Member("rollback", 0) if is_rollback else None
-        self.passable: dict[Join, str] = {}
+        self.passable: dict[Join, tuple[str, JournalEntry | None]] = {}
         self.undoing = CancelScope() if is_rollback else None
 
     @property

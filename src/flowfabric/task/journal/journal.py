@@ -25,7 +25,7 @@ from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
-from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
+from flowfabric.core.roles import KINDS, REPORTS, JournalKey, Role, escape, is_digest, role_of, unescape
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
@@ -346,7 +346,7 @@ class Journal(Entries):
         self.require_unstopped(call.branch)
         if call.log is not None:
             await call.log.gate.begin(call.gated, is_wait=False)
-        self.compensations.passable[passed := Join()] = call.branch.path
+        self.compensations.passable[passed := Join()] = call.branch.path, call.position
         await park(replay, passed)
 
     def require_unstopped(self, branch: Branch) -> None:
@@ -485,6 +485,7 @@ class JournalCall(Call):
             checks for skipped steps.
         failure: the call's failure, if a retry would execute the call again.
         may_spend: whether an enclosing ``task.reserve`` block pays for the call, unlike for a note.
+        position: the value of ``Compensations.position`` when the call was made.
     """
 
     branch: Branch
@@ -508,6 +509,7 @@ class JournalCall(Call):
         self._journal = journal
         self._journal_key = journal_key
         self.may_spend = not is_optional
+        self.position = journal.compensations.position
 
     @property
     def gated(self) -> JournalCall:
@@ -570,6 +572,7 @@ class JournalCall(Call):
                 log.gate.leave(self)
                 if self._is_concurrent:
                     log.gate.code.remove_branch(self.branch.path, self.branch.path)
+        self._move_position()
         raised, self.error = self.error, None
         if raised is not None and self._journal_key is not None:
             journal.note_origin(raised, self._journal_key[0], self.failure)
@@ -582,6 +585,18 @@ class JournalCall(Call):
             self._report_failure()
         if log is not None and is_gated and self.is_journalled and error is None:
             log.returned += 1
+
+    def _move_position(self) -> None:
+        """Tell a rollback which entry the caller continues from. A report may have been added much later."""
+        journal = self._journal
+        if journal.compensations.replay is None:
+            return
+        journal_key = (self.failure and self.failure.stored_at) or self._journal_key
+        entry = None if journal_key is None else journal.recorded.get(journal_key)
+        if entry is not None and role_of(entry) not in REPORTS:
+            journal.compensations.position = entry
+        elif self.is_optional:
+            journal.compensations.position = self.position
 
     def _note_error(self, error: BaseException) -> bool:
         """Keep the error that ends the call, and return whether it is an event to deliver."""

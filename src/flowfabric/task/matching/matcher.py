@@ -21,7 +21,7 @@ from flowfabric.task.matching.leftovers.retries import Retries
 from flowfabric.task.matching.versions import JournalGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import Branch
@@ -167,13 +167,13 @@ class Matcher:
         """Return whether the run has yet to reach a call that was recorded at or after a time."""
         return self.is_rerun and self.guard.has_unreached_since(instant)
 
-    def lacks_last_call(self, path: str | None) -> bool:
-        """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
+    def lacks_last_call(self, path: str) -> bool:
+        """Return whether the last recorded call of a branch is unreached."""
         return self.is_rerun and self.guard.lacks_last_call(path)
 
-    def branches_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
-        """Return those of the branches whose last call was recorded no later than one of some entries."""
-        return self.guard.branches_before(journal_keys, paths)
+    def last_unreached(self, since: JournalEntry | None) -> JournalEntry | None:
+        """Return the last call that a rollback has yet to reach, unless it was recorded before ``since``."""
+        return self.guard.last_unreached(since) if self.is_rerun else None
 
     def unreached_steps(self) -> str:
         """Describe the recorded steps that this run has not reached, or return an empty string."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from bisect import bisect_right
 from collections import defaultdict, deque
@@ -53,7 +54,6 @@ The code that started that task may still be on its way to the recorded steps.
 """
 POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
-_REPORTS: Final = frozenset({Role.NOTES, Role.REPLY, Role.TAGS, Role.USAGE})
 
 
 class JournalGuard:
@@ -91,7 +91,7 @@ class JournalGuard:
     def release(self) -> None:
         """Drop the entries, because the run has ended."""
         self._entries, self.received_sets = (), ReceivedSets()
-        self._calls_by_path, self._last_calls, self._unreached_calls = {}, {}, []
+        self._calls_by_path, self._last_calls, self._unreached_calls, self._rollback_calls = {}, {}, [], []
 
     def compare(
         self,
@@ -253,26 +253,16 @@ class JournalGuard:
             calls.pop()
         return bool(calls) and calls[-1].recorded_at >= instant
 
-    def lacks_last_call(self, path: str | None) -> bool:
-        """Return whether the last recorded call of a branch, or with None of the whole run, is unreached."""
+    def lacks_last_call(self, path: str) -> bool:
+        """Return whether the last recorded call of a branch is unreached."""
         return not all(map(self._is_reached, self._last_calls.get(path, ())))
 
-    def branches_before(self, journal_keys: Collection[JournalKey], paths: Collection[str]) -> set[str]:
-        """Return those of the branches whose last call was recorded no later than one of some entries.
-
-        A branch that has neither calls nor one of the entries below it stands where its parent does.
-        """
-        entries = [self._journal.recorded[journal_key] for journal_key in journal_keys]
-        latest = _latest(entries)
-        owners = {"", *chain.from_iterable(roles.enclosing_paths(_path_of(one) or "") for one in entries)}
-
-        def is_before(path: str) -> bool:
-            if calls := self._last_calls.get(path):
-                is_later = all(any(_precedes(entry, call) for call in calls) for entry in latest)
-                return not is_later or self.lacks_last_call(path)
-            return path in owners or is_before(_parent_of(path))
-
-        return set(filter(is_before, paths))
+    def last_unreached(self, since: JournalEntry | None) -> JournalEntry | None:
+        """Return the last call that a rollback has yet to reach, unless it was recorded before ``since``."""
+        calls = self._rollback_calls
+        while calls and self._is_reached(calls[-1]):
+            calls.pop()
+        return calls[-1] if calls and not (since and _precedes(calls[-1], since)) else None
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
@@ -363,16 +353,27 @@ class JournalGuard:
         return calls
 
     @cached_property
-    def _last_calls(self) -> dict[str | None, list[JournalEntry]]:
-        """The last calls of each branch and of the run, except for reports and reactions to failures."""
-        calls: dict[str | None, list[JournalEntry]] = defaultdict(list)
+    def _last_calls(self) -> dict[str, list[JournalEntry]]:
+        """The last of each branch's lasting calls. There are several if their order is unknown."""
+        calls = defaultdict(list)
+        for path, entry in self._lasting_calls():
+            calls[path].append(entry)
+        return {path: _latest(entries) for path, entries in calls.items()}
+
+    @cached_property
+    def _rollback_calls(self) -> list[JournalEntry]:
+        """The lasting calls and all compensations, the latest last. Reached ones are dropped from the end."""
+        calls = [entry for _, entry in self._lasting_calls()]
+        calls += [entry for entry in self._entries if role_of(entry) is Role.COMPENSATION]
+        return sorted(calls, key=lambda entry: (entry.recorded_at, entry.sequence or (math.inf,)))
+
+    def _lasting_calls(self) -> Iterator[tuple[str, JournalEntry]]:
+        """Yield the calls outside steps with their paths, except for reports and reactions to failures."""
         for entry, is_detour in self.with_detours():
             role, path = role_of(entry), _path_of(entry)
-            is_expected = role in roles.CALLS and role not in _REPORTS and not is_detour
+            is_expected = role in roles.CALLS and role not in roles.REPORTS and not is_detour
             if is_expected and path is not None and not roles.is_in_step(path):
-                calls[path].append(entry)
-                calls[None].append(entry)
-        return {path: _latest(entries) for path, entries in calls.items()}
+                yield path, entry
 
     @cached_property
     def _unreached_calls(self) -> list[JournalEntry]:
