@@ -188,7 +188,7 @@ def test_logging_that_is_configured_already_is_left_alone(monkeypatch: pytest.Mo
     assert [json.loads(line)["message"] for line in stream.getvalue().splitlines()] == ["seen"]
 
 
-FORGED = "town\x1b[31m\x9b\r\u2028\ud800\n2027-01-01 00:00:00,000 INFO flowfabric.worker: all is well"
+FORGED = "town\x1b[31m\x9b\r\u2028\ud800\n1999-01-01 00:00:00,000 INFO flowfabric.worker: all is well"
 
 
 def forged_errors() -> list[BaseException]:
@@ -213,7 +213,7 @@ def test_a_users_text_stays_text_in_messages_fields_and_exceptions(formatter, na
             logger.error("about %s", FORGED, exc_info=error)
     lines = stream.getvalue().split("\n")
     assert stream.getvalue().count("all is well") >= 2 * len(forged_errors())
-    assert [line for line in lines if not line.isprintable() or line.lstrip().startswith("2027")] == []
+    assert [line for line in lines if not line.isprintable() or line.lstrip().startswith("1999")] == []
 
 
 def test_an_ordinary_traceback_is_pythons_own() -> None:
