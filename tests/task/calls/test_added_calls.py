@@ -300,14 +300,14 @@ async def test_a_rollback_passes_the_added_notes_between_steps_of_one_millisecon
         assert done == ["drop"]
 
 
-async def undone_after_a_deployment(simulating, body):
+async def undone_after_a_deployment(simulating, body, **options):
     """Deploy while a handler waits, cancel its run, and return the names of the compensations that ran."""
     done = []
 
     def orders(is_new):
         ff = FlowFabric("memory://", strict=True)
 
-        @ff.handler
+        @ff.handler(**options)
         async def order(task: Task):
             await body(task, lambda name: task.on_rollback(name, done.append, name), is_new)
 
@@ -553,3 +553,82 @@ async def test_a_call_removed_from_a_member_leads_no_rollback_past_the_note_afte
 
     passed = []
     assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])
+
+
+@everywhere
+async def test_a_compensation_that_an_earlier_deployment_added_hides_no_recorded_step(simulating):
+    done = []
+
+    def orders(release):
+        ff = FlowFabric("memory://", strict=True)
+
+        @ff.handler
+        async def order(task: Task):
+            await task.step("charge", int)
+            if release >= 1:
+                await task.on_rollback("refund", done.append, "refund")
+            if release >= 2:
+                await task.note(phase="booking")
+            await task.on_rollback("free", done.append, "free")
+            await task.sleep(1)
+            await task.wait_for_signal("never")
+
+        return ff
+
+    async with simulating(ff := orders(0)) as sim:
+        run = await ff.submit("order")
+        await sim.deploy(orders(1))
+        await sim.advance(5)
+        await sim.deploy(orders(2))
+        await run.cancel()
+        await sim.settle()
+        assert (await run.state(), sorted(done)) == ("cancelled", ["free", "refund"])
+
+
+async def test_a_note_before_an_unreached_group_is_passed_before_a_sibling_s():
+    async def body(task, ship, is_new):
+        async def report():
+            if is_new:
+                await task.note(is_late=True)
+                passed.append("report")
+
+        async def pack():
+            await task.step("pack", int)
+            raise ValueError
+
+        async def prepare():
+            if is_new:
+                await task.note(phase="packing")
+            await task.gather(pack())
+
+        await task.gather(report(), prepare())
+
+    passed = []
+    assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])
+
+
+@everywhere
+async def test_a_sibling_s_retried_step_hides_no_compensation_of_the_failed_attempt(simulating):
+    errors = [ConnectionError()]
+
+    def charge():
+        if errors:
+            raise errors.pop()
+
+    async def body(task, on_rollback, is_new):
+        async def pay():
+            async with turn:
+                await task.step("charge", charge)
+
+        async def book():
+            async with turn:
+                if is_new:
+                    await task.note(phase="booking")
+                await on_rollback("free")
+
+        turn = asyncio.Semaphore()
+        for error in filter(None, await asyncio.gather(pay(), book(), return_exceptions=True)):
+            raise error
+        await task.wait_for_signal("never")
+
+    assert await undone_after_a_deployment(simulating, body, retries=1, backoff=1) == ["free"]

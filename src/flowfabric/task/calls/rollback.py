@@ -362,16 +362,18 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
 async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
     """Wake the branches whose new call precedes recorded ones, and return whether the re-run goes on.
 
-    A branch that lacks its own last call goes first, because any other new call may be the place where the
-    run was stopped.
+    The branches that contain an unreached call go first, because any other new call may be the place where
+    the run was stopped.
     """
     if await _is_at_work(runtime, at_locks=False):
         return True
     compensations = runtime.journal.compensations
     passable, matcher = compensations.passable, runtime.matcher
-    added = [blocked for blocked, (path, _) in passable.items() if matcher.lacks_last_call(path)]
-    if not added:
-        added = [blocked for blocked, (_, position) in passable.items() if matcher.last_unreached(position)]
+    added = (
+        [call for call, (path, _) in passable.items() if matcher.lacks_last_call(path, with_nested=False)]
+        or [call for call, (path, _) in passable.items() if matcher.lacks_last_call(path, with_nested=True)]
+        or [call for call, (_, position) in passable.items() if matcher.last_unreached(position)]
+    )
     if added and compensations.passing_to is None:
         compensations.passing_to = matcher.last_unreached(None)
         compensations.unstored_before_passing = dict(compensations.unstored)

@@ -7,7 +7,7 @@ import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flowfabric.contracts.journal import FORMAT_4, CompensationState
-from flowfabric.core.roles import JournalKey
+from flowfabric.core.roles import ADDABLE, JournalKey, role_of
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
 from flowfabric.reruns.cut_groups import CutGroups
@@ -111,6 +111,15 @@ class Compensations:
         """Take note of a call that a stop has cancelled, for the compensations that follow it."""
         if self.cut_groups is not None:
             self.cut_groups.note_cancelled_call(branch)
+
+    def move_to(self, entry: JournalEntry, previous: JournalEntry | None) -> None:
+        """Set ``position`` to a delivered entry, whose call was made at the position ``previous``.
+
+        A call that a deployment has added is recorded after calls that follow it in the code. Such a call
+        therefore counts only if it was recorded under the same lease as ``previous``.
+        """
+        epochs = {one.sequence[0] if one and one.sequence else None for one in (entry, previous)}
+        self.position = previous if role_of(entry) in ADDABLE and len(epochs) > 1 else entry
 
     def replaying(self) -> Member | None:
         """Return the cancel scope in which a rollback is re-running the handler.

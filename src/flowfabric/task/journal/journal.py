@@ -25,7 +25,7 @@ from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Flag
-from flowfabric.core.roles import KINDS, REPORTS, JournalKey, Role, escape, is_digest, role_of, unescape
+from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
@@ -587,14 +587,14 @@ class JournalCall(Call):
             log.returned += 1
 
     def _move_position(self) -> None:
-        """Tell a rollback which entry the caller continues from. A report may have been added much later."""
+        """Tell a rollback which entry the caller continues from."""
         journal = self._journal
         if journal.compensations.replay is None:
             return
         journal_key = (self.failure and self.failure.stored_at) or self._journal_key
         entry = None if journal_key is None else journal.recorded.get(journal_key)
-        if entry is not None and role_of(entry) not in REPORTS:
-            journal.compensations.position = entry
+        if entry is not None:
+            journal.compensations.move_to(entry, self.position)
         elif self.is_optional:
             journal.compensations.position = self.position
 

@@ -167,9 +167,9 @@ class Matcher:
         """Return whether the run has yet to reach a call that was recorded at or after a time."""
         return self.is_rerun and self.guard.has_unreached_since(instant)
 
-    def lacks_last_call(self, path: str) -> bool:
-        """Return whether the last recorded call of a branch is unreached."""
-        return self.is_rerun and self.guard.lacks_last_call(path)
+    def lacks_last_call(self, path: str, *, with_nested: bool) -> bool:
+        """Return whether the last recorded call of a branch, or of it and those inside it, is unreached."""
+        return self.is_rerun and self.guard.lacks_last_call(path, with_nested=with_nested)
 
     def last_unreached(self, since: JournalEntry | None) -> JournalEntry | None:
         """Return the last call that a rollback has yet to reach, unless it was recorded before ``since``."""

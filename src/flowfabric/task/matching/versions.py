@@ -253,9 +253,9 @@ class JournalGuard:
             calls.pop()
         return bool(calls) and calls[-1].recorded_at >= instant
 
-    def lacks_last_call(self, path: str) -> bool:
-        """Return whether the last recorded call of a branch is unreached."""
-        return not all(map(self._is_reached, self._last_calls.get(path, ())))
+    def lacks_last_call(self, path: str, *, with_nested: bool) -> bool:
+        """Return whether the last recorded call of a branch, or of it and those inside it, is unreached."""
+        return not all(map(self._is_reached, self._last_calls.get((path, with_nested), ())))
 
     def last_unreached(self, since: JournalEntry | None) -> JournalEntry | None:
         """Return the last call that a rollback has yet to reach, unless it was recorded before ``since``."""
@@ -353,26 +353,32 @@ class JournalGuard:
         return calls
 
     @cached_property
-    def _last_calls(self) -> dict[str, list[JournalEntry]]:
-        """The last of each branch's lasting calls. There are several if their order is unknown."""
+    def _last_calls(self) -> dict[tuple[str, bool], list[JournalEntry]]:
+        """Each branch's last calls, without and with its nested branches. Several have no known order."""
         calls = defaultdict(list)
         for path, entry in self._lasting_calls():
-            calls[path].append(entry)
-        return {path: _latest(entries) for path, entries in calls.items()}
+            calls[path, False].append(entry)
+            for outer in {"", *roles.enclosing_paths(path)}:
+                calls[outer, True].append(entry)
+        return {scope: _latest(entries) for scope, entries in calls.items()}
 
     @cached_property
     def _rollback_calls(self) -> list[JournalEntry]:
-        """The lasting calls and all compensations, the latest last. Reached ones are dropped from the end."""
+        """The lasting calls, the latest last. Reached ones are dropped from the end."""
         calls = [entry for _, entry in self._lasting_calls()]
-        calls += [entry for entry in self._entries if role_of(entry) is Role.COMPENSATION]
         return sorted(calls, key=lambda entry: (entry.recorded_at, entry.sequence or (math.inf,)))
 
     def _lasting_calls(self) -> Iterator[tuple[str, JournalEntry]]:
-        """Yield the calls outside steps with their paths, except for reports and reactions to failures."""
+        """Yield the calls that a rollback should reach, with their paths.
+
+        Those are all compensations, and other calls outside steps except reports and reactions to failures.
+        """
         for entry, is_detour in self.with_detours():
             role, path = role_of(entry), _path_of(entry)
             is_expected = role in roles.CALLS and role not in roles.REPORTS and not is_detour
-            if is_expected and path is not None and not roles.is_in_step(path):
+            if role is Role.COMPENSATION:
+                yield path or "", entry
+            elif is_expected and path is not None and not roles.is_in_step(path):
                 yield path, entry
 
     @cached_property
