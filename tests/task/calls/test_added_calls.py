@@ -632,3 +632,45 @@ async def test_a_sibling_s_retried_step_hides_no_compensation_of_the_failed_atte
         await task.wait_for_signal("never")
 
     assert await undone_after_a_deployment(simulating, body, retries=1, backoff=1) == ["free"]
+
+
+@pytest.mark.parametrize("history", ["failed map", "retried map", "corrected input"])
+async def test_records_that_no_rerun_reaches_lead_no_rollback_past_a_note(history):
+    done, errors = [], [ConnectionError()]
+
+    def check(item):
+        if item == 2 and errors:
+            raise errors.pop()
+
+    def orders(is_new):
+        ff = FlowFabric("memory://")
+
+        @ff.handler(retries=1, backoff=1)
+        async def order(task: Task, is_reviewed: bool):
+            if is_reviewed:
+                await task.step("review", int)
+                await task.wait_for_signal("never")
+            phase = "packed"
+            await task.on_rollback("refund", lambda: done.append(phase))
+            try:
+                if "map" in history:
+                    await task.map(check, range(3), concurrency=1)
+            except ConnectionError:
+                if history == "retried map":
+                    await task.on_rollback("close ticket", int)
+                    raise
+            await (task.note(phase="shipping") if is_new else task.wait_for_signal("never"))
+            phase = "shipping"
+
+        return ff
+
+    async with simulate(ff := orders(is_new=False)) as sim:
+        run = await ff.submit("order", history == "corrected input")
+        await sim.advance(5)
+        if history == "corrected input":
+            await run.cancel()
+            await run.replay(keep_journal=True, input=False)
+        await sim.deploy(orders(is_new=True))
+        await run.cancel()
+        await sim.settle()
+        assert done == ["packed"]

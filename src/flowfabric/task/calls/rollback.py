@@ -369,10 +369,11 @@ async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
         return True
     compensations = runtime.journal.compensations
     passable, matcher = compensations.passable, runtime.matcher
+    earlier = {call: path for call, (path, position) in passable.items() if matcher.last_unreached(position)}
     added = (
-        [call for call, (path, _) in passable.items() if matcher.lacks_last_call(path, with_nested=False)]
+        [call for call, path in earlier.items() if matcher.lacks_last_call(path, with_nested=False)]
         or [call for call, (path, _) in passable.items() if matcher.lacks_last_call(path, with_nested=True)]
-        or [call for call, (_, position) in passable.items() if matcher.last_unreached(position)]
+        or list(earlier)
     )
     if added and compensations.passing_to is None:
         compensations.passing_to = matcher.last_unreached(None)

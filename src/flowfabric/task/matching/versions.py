@@ -24,6 +24,8 @@ from itertools import accumulate, chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from msgspec.structs import replace
+
 from flowfabric.codec import Undecodable
 from flowfabric.core import roles
 from flowfabric.core.contract import Rule
@@ -371,14 +373,19 @@ class JournalGuard:
     def _lasting_calls(self) -> Iterator[tuple[str, JournalEntry]]:
         """Yield the calls that a rollback should reach, with their paths.
 
-        Those are all compensations, and other calls outside steps except reports and reactions to failures.
+        Those are all compensations, and the present input's other calls outside steps, except for reports and
+        reactions to failures. A stored failure stands for its call.
         """
+        revision = self._journal.claim.input_revision
         for entry, is_detour in self.with_detours():
             role, path = role_of(entry), _path_of(entry)
-            is_expected = role in roles.CALLS and role not in roles.REPORTS and not is_detour
             if role is Role.COMPENSATION:
                 yield path or "", entry
-            elif is_expected and path is not None and not roles.is_in_step(path):
+            elif is_detour or entry.input_revision != revision or path is None or roles.is_in_step(path):
+                continue
+            elif role is Role.FAILURE and (owner := roles.owner_of(entry.name)):
+                yield path, replace(entry, name=owner[0], ordinal=owner[1])
+            elif role in roles.CALLS and role not in roles.REPORTS:
                 yield path, entry
 
     @cached_property
