@@ -57,10 +57,17 @@ def pytest_collection():
         gc.enable()
 
 
+def _adapt_unshared_parser(built, project, adapt=parser.adapt_parser):
+    """Take the parser out of the cache before a Django command changes it."""
+    parser.build_parser.cache_clear()
+    adapt(built, project)
+
+
 def pytest_configure():
     """Cache three functions that would take most of the time of thousands of tests."""
     starlette.routing.compile_path = cache(starlette.routing.compile_path)
     parser.build_parser = cache(parser.build_parser)
+    parser.adapt_parser = _adapt_unshared_parser
     worker.release_of = cache(worker.release_of)  # it reads the status of every loaded module's file
 
 
@@ -78,6 +85,10 @@ def pytest_runtest_protocol(item, nextitem):
             item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
+
+
+def pytest_collection_finish():
+    parser.build_parser.cache_clear()  # test modules keep that parser, so no command may change it
 
 
 def pytest_runtest_logfinish():
