@@ -4,7 +4,7 @@ While one batch is being committed the next one fills, so under load commits get
 
 - A result is returned only after the commit that makes it true. If that is an earlier commit, which may have
   timed out, the store first confirms that its replicas have it.
-- Commands on the same record keep their order.
+- Commands on the same record keep their order, and so do the requests for a lock from one shard.
 - A refused command never fails its batch, and a conflict retries only the commands that it affects.
 - A command that needs many loads is set aside, so that it does not delay the others.
 - A command whose records are locked by an open transaction waits outside the batches (see ``parked``).
@@ -190,6 +190,7 @@ class Batcher:
                 subjects.update(
                     key for request in batch for key in request.reads[1:] if key.startswith(_LOCK_PREFIX)
                 )
+                subjects.update(request.order_key for request in batch if request.order_key)
                 self._subjects |= subjects
                 try:
                     await self._run(batch)
@@ -206,14 +207,14 @@ class Batcher:
             self._queue = self._parked.divert(self._queue)
         free = self._queue[:EXAMINED_MAX]
         if busy := set(self._subjects):
+            busy.update(request.order_key for request in self._held if request.order_key)
             examined, free = free, []
             for request in examined:
-                if busy.isdisjoint(request.reads):
+                if busy.isdisjoint(request.reads) and request.order_key not in busy:
                     free.append(request)
                 else:
                     self._held.append(request)
-                    if request.subject is not None:
-                        busy.add(request.subject)
+                    busy.update(filter(None, (request.subject, request.order_key)))
         size = batch_size([request.command for request in free])
         self._queue[:EXAMINED_MAX] = free[size:]
         return free[:size]
@@ -407,7 +408,7 @@ class Batcher:
         """
         again: list[Request] = []
         outdated: set[Key] = set()
-        while commit := build_commit(works := [request.work for request in batch], working_set):
+        while commit := build_commit([request.work for request in batch], working_set):
             commit.takes, began = self._planner.takes(), time.perf_counter()
             try:
                 self._cache.keep(commit, await self._store.commit(commit))
@@ -425,7 +426,8 @@ class Batcher:
             outdated |= changed
             self._cache.invalidate(changed)
             tried, batch = batch, []
-            for request, is_affected in zip(tried, affected_by(changed, works), strict=True):
+            runs = [(request.work, request.order_key) for request in tried]
+            for request, is_affected in zip(tried, affected_by(changed, runs), strict=True):
                 request.conflicts += is_affected
                 if not is_affected:
                     batch.append(request)

@@ -145,17 +145,21 @@ def build_commit(works: Sequence[Work], working_set: WorkingSet) -> Commit | Non
     return commit
 
 
-def affected_by(keys: frozenset[Key], works: Sequence[Work]) -> list[bool]:
-    """Return, for each rule run in ``works``, whether a conflict on ``keys`` invalidates it.
+def affected_by(keys: frozenset[Key], runs: Sequence[tuple[Work, str | None]]) -> list[bool]:
+    """Return, for each rule run with its request's order key, whether a conflict on ``keys`` invalidates it.
 
     A run is invalid if it read one of the keys, or read a record written by an earlier invalid run.
+    It is also invalid if it would overtake an invalid run with the same order key.
     """
     undone: set[Key] = set()
     affected = []
-    for work in works:
+    for work, order_key in runs:
         touched = not keys.isdisjoint(work.reads) or not undone.isdisjoint(work.seen)
         touched |= work.relies_on_era and ERA in keys
+        touched |= order_key in undone
         if touched:
             undone |= work.writes.keys()
+            if order_key:
+                undone.add(order_key)
         affected.append(touched)
     return affected

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
+from flowfabric.contracts.locks import RequestLockArgs
 from flowfabric.core.commands import FreezeSharesArgs
 from flowfabric.core.diagnostics import WITHOUT_DIAGNOSTICS, masked_command
 from flowfabric.core.registry import RULES, no_reads
@@ -49,6 +50,7 @@ class Request:
         blocked_at: when an open transaction first blocked the request or its batch, on the monotonic clock.
         reads: the keys that the command is certain to read.
         prefetch: the keys to load first: ``reads``, those of its fence, and any that a try discovered.
+        order_key: a key, of no record, shared by the requests for one computed lock, which keep their order.
         waiter: the future for the final result; None once it is resolved, or if no caller is waiting.
 
     Raises:
@@ -62,6 +64,7 @@ class Request:
         "conflicts",
         "envelope",
         "held",
+        "order_key",
         "prefetch",
         "reads",
         "rule",
@@ -85,6 +88,7 @@ class Request:
         fence = getattr(command, "fence", None)
         has_numbers = fence is not None and fence.writes is not None and fence.writes.acknowledged
         self.prefetch: Collection[Key] = (*self.reads, key_of_writes(command)) if has_numbers else self.reads
+        self.order_key = f"lock_request/{command.lock}" if type(command) is RequestLockArgs else None
         self.conflicts = 0
         self.held: Held | None = None
         self.blocked_at: float | None = None

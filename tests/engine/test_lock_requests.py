@@ -1,0 +1,50 @@
+"""An engine's requests for a computed lock keep their order when one of them has to be retried."""
+
+import asyncio
+
+import pytest
+
+from flowfabric.contracts.locks import RequestLockArgs
+from flowfabric.core.records import Execution, key_for
+from flowfabric.core.vocabulary import LockPhase
+from flowfabric.stores.base import Conflict
+from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing import Bed, RecordingStore
+from tests.engine.lost_calls import held
+
+
+class ContendedStore(RecordingStore):
+    """Holds the next commit that changes ``key`` until the gate opens, and then reports a conflict."""
+
+    batches_at_once = 4
+
+    def __init__(self):
+        super().__init__(MemoryStore())
+        self.key, self.is_reached, self.gate = None, asyncio.Event(), asyncio.Event()
+
+    async def commit(self, commit):
+        if any(change.key == self.key for change in commit.changes):
+            key, self.key = self.key, None
+            self.is_reached.set()
+            await self.gate.wait()
+            raise Conflict(frozenset([key]))
+        return await super().commit(commit)
+
+
+@pytest.mark.parametrize("in_first_batch", [1, 2, 3])
+async def test_a_conflict_delays_the_later_requests_for_its_lock_and_no_others(in_first_batch):
+    async with Bed(store := ContendedStore()) as bed:
+        other, *claims = [await bed.start() for _ in range(4)]
+        requests = [RequestLockArgs(**held(claim), lock="account") for claim in claims]
+        store.key = key_for(Execution, claims[0].execution_id)
+        first = asyncio.create_task(bed.engine.execute_many(requests[:in_first_batch]))
+        await store.is_reached.wait()
+        later = asyncio.create_task(bed.engine.execute_many(requests[in_first_batch:]))
+        await bed.engine.execute(RequestLockArgs(**held(other), lock="another account"))
+        store.gate.set()
+        await asyncio.gather(first, later)
+        for claim in claims:
+            await bed.settle()
+            assert (await bed.execution(claim.execution_id)).lock.phase is LockPhase.HELD
+            await bed.complete(await bed.claim(claim.execution_id))
+        await bed.check()
