@@ -48,3 +48,26 @@ async def test_a_conflict_delays_the_later_requests_for_its_lock_and_no_others(i
             assert (await bed.execution(claim.execution_id)).lock.phase is LockPhase.HELD
             await bed.complete(await bed.claim(claim.execution_id))
         await bed.check()
+
+
+class ConflictingStore(RecordingStore):
+    """Reports a conflict on each of ``keys`` in turn, when a commit changes it."""
+
+    def __init__(self):
+        super().__init__(MemoryStore())
+        self.keys = []
+
+    async def commit(self, commit):
+        if any(change.key in self.keys[:1] for change in commit.changes):
+            raise Conflict(frozenset([self.keys.pop(0)]))
+        return await super().commit(commit)
+
+
+@pytest.mark.parametrize(("conflicts", "holder"), [([2, 0], 0), ([0] * 10, 1)], ids=["twice", "persistently"])
+async def test_requests_keep_their_order_unless_one_keeps_conflicting(conflicts, holder):
+    async with Bed(store := ConflictingStore()) as bed:
+        claims = [await bed.start() for _ in range(3)]
+        store.keys = [key_for(Execution, claims[index].execution_id) for index in conflicts]
+        await bed.engine.execute_many([RequestLockArgs(**held(claim), lock="account") for claim in claims])
+        assert (await bed.execution(claims[holder].execution_id)).lock.phase is LockPhase.HELD
+        await bed.check()

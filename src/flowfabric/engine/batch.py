@@ -4,7 +4,7 @@ While one batch is being committed the next one fills, so under load commits get
 
 - A result is returned only after the commit that makes it true. If that is an earlier commit, which may have
   timed out, the store first confirms that its replicas have it.
-- Commands on the same record keep their order, and so do the requests for a lock from one shard.
+- Commands on the same record keep their order. So do a shard's requests for a lock, through a few conflicts.
 - A refused command never fails its batch, and a conflict retries only the commands that it affects.
 - A command that needs many loads is set aside, so that it does not delay the others.
 - A command whose records are locked by an open transaction waits outside the batches (see ``parked``).
@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 CONFLICTS_MAX: Final = 64
 """The number of conflicts after which a command fails with ``Contention``."""
+ORDERED_CONFLICTS_MAX: Final = 4
+"""The number of conflicts after which a request for a lock gives up its place, to keep its lease alive."""
 BACK_OFF_MS_MAX: Final = 32
 """The longest back-off after a conflict.
 
@@ -406,7 +408,7 @@ class Batcher:
         Returns:
             The commit, the requests that it completes, and the requests that must be decided again.
         """
-        again: list[Request] = []
+        requests, again = batch, set[Request]()
         outdated: set[Key] = set()
         while commit := build_commit([request.work for request in batch], working_set):
             commit.takes, began = self._planner.takes(), time.perf_counter()
@@ -426,7 +428,10 @@ class Batcher:
             outdated |= changed
             self._cache.invalidate(changed)
             tried, batch = batch, []
-            runs = [(request.work, request.order_key) for request in tried]
+            runs = [
+                (request.work, request.order_key if request.conflicts < ORDERED_CONFLICTS_MAX else None)
+                for request in tried
+            ]
             for request, is_affected in zip(tried, affected_by(changed, runs), strict=True):
                 request.conflicts += is_affected
                 if not is_affected:
@@ -437,11 +442,11 @@ class Batcher:
                     # No caller waits for a message delivery, so it is not retried separately. The delivery is
                     # created again when the command that sent the message is retried.
                     request.prefetch = request.work.seen.union(request.prefetch)
-                    again.append(request)
+                    again.add(request)
         if commit is None and any(request.work.seen for request in batch):
             await confirm_reads(self._store, shard)
         working_set.clear(outdated)
-        return commit, batch, again
+        return commit, batch, [request for request in requests if request in again]
 
     async def _announce(self, commit: Commit, backlog: list[outbox.Entry] | None) -> None:
         """Wake the subscribers that a commit affects, and dispatch its outbox entries."""
