@@ -23,6 +23,7 @@ import pytest
 
 from flowfabric.core.order import Event, Flag
 from flowfabric.reruns.activity import NoSlot
+from flowfabric.reruns.additions import Additions
 from flowfabric.reruns.arrivals import Arrivals
 from flowfabric.reruns.branches import BranchingRun
 from flowfabric.reruns.calls import Call, Timer
@@ -70,7 +71,13 @@ class Scene:
         self.arrivals = Arrivals(self.order, code, self.timers)
         expected = ExpectedEvents(self.order, code, self.timers.pending, self.arrivals.calls, log)
         self.follower = Follower(
-            self.order, self.arrivals, expected, log, look_again=list, is_nested=is_nested
+            self.order,
+            self.arrivals,
+            expected,
+            log,
+            additions=Additions(self.arrivals, code.run, list),
+            look_again=list,
+            is_nested=is_nested,
         )
         self.extender = Extender(self.arrivals, has_history=has_history)
         for text in arrived:

@@ -67,6 +67,8 @@ class Splice(msgspec.Struct, array_like=True, frozen=True):
     start: int
     removed: int
     events: list[Event]
+    overtaken: tuple[str, ...] = ()
+    """The keys of the notes and similar calls during which another event was delivered, from format 5 on."""
 
 
 encode_splice: Final = msgspec.msgpack.Encoder().encode

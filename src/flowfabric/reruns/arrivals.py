@@ -11,6 +11,8 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import Call, Moment, Timer, next_tick
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from flowfabric.reruns.code import GatedCode
     from flowfabric.reruns.interrupts import Interrupt
     from flowfabric.reruns.order import Order
@@ -35,14 +37,18 @@ class Arrivals:
         looking: the calls that are still looking up whether their outcome is already recorded.
         parked: the new calls that wait to begin.
         ready: the finished calls and due timers, by key.
+        addable: the addable calls during which no event has been delivered.
+        has_news: whether an event beyond the stored order has been delivered, other than an added call's.
         last_alone: the latest call that returned without an event, if no event has been delivered since.
     """
 
     last_alone: Call | None = None
+    has_news = False
 
     def __init__(self, order: Order, code: GatedCode, timers: Timers) -> None:
         self._order, self._code, self._timers = order, code, timers
         self.calls: dict[str, Call] = {}
+        self.addable: set[Call] = set()
         self.looking: set[Call] = set()
         self.parked: list[Parked] = []
         self.ready: dict[str, Call | Timer] = {}
@@ -58,7 +64,7 @@ class Arrivals:
     def release(
         self,
         *,
-        only: Call | None = None,
+        only: Container[Call] | None = None,
         waits_only: bool = False,
         unlisted_only: bool = False,
         cancel: bool = False,
@@ -68,7 +74,7 @@ class Arrivals:
         for blocked in parked:
             call = blocked.call
             if (
-                only not in (None, call)
+                (only is not None and call not in only)
                 or (waits_only and not blocked.is_wait)
                 or (unlisted_only and call.listed)
             ):
@@ -109,6 +115,7 @@ class Arrivals:
                 pending.error = asyncio.CancelledError()
             if pending.is_cancelled and pending.on_cancel is not None:
                 pending.on_cancel()
+        self.has_news |= not (self._order.ahead or (isinstance(pending, Call) and pending.is_added))
         self._order.add(pending.event())
         self.deliver(pending)
         return True
@@ -116,6 +123,9 @@ class Arrivals:
     def deliver(self, pending: Call | Timer) -> None:
         """Let a call return or a timer fire. Its event is the last in the order."""
         self.ready.pop(pending.key, None)
+        if self.addable:
+            self._order.newly_overtaken += sorted(call.key for call in self.addable if call is not pending)
+            self.addable.clear()
         self._code.activity += 1
         self.last_alone = None
         if isinstance(pending, Timer):

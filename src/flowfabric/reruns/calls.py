@@ -94,6 +94,8 @@ class Call:
         key: the call's key in the event order.
         is_journalled: whether the call has a journal key, unlike ``emit`` and ``progress``.
         is_optional: whether a re-run may omit the call.
+        is_addable: whether a deployment may add the call anywhere, as it may a note.
+        is_added: whether the gate has put the call before all other events; see ``additions``.
         is_wait: whether the call was ended by a signal, a timer or the end of another execution.
         is_waiting: whether the call is a wait that the store has not answered yet.
         is_alone: whether no other event was possible when the call was made.
@@ -105,7 +107,7 @@ class Call:
     """
 
     moment = NOW
-    is_wait = is_waiting = is_alone = is_ready = is_delivered = False
+    is_wait = is_waiting = is_alone = is_ready = is_delivered = is_addable = is_added = False
     activity = 0
     listed: Event | None = None
     value: Any = None
@@ -134,6 +136,22 @@ class Call:
         return isinstance(self.error, asyncio.CancelledError) and (
             self.is_cancel_requested or self.branch.is_stopped
         )
+
+    @property
+    def is_movable(self) -> bool:
+        """Whether the call is addable, and no stored event fixes its result or its cancellation."""
+        listed = self.listed
+        return self.is_addable and (
+            listed is None or (listed.value is None and listed.flags == Flag.OPTIONAL)
+        )
+
+    def is_misfit(self) -> bool:
+        """Return whether the run will be held back when this new call begins."""
+        return False
+
+    def pass_over(self) -> bool:
+        """Ask a rollback, which has blocked this new call, to go on. Return whether it does."""
+        return False
 
     def event(self, flags: int = 0) -> Event:
         """Return the event that represents the end of this call in the event order."""

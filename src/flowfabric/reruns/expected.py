@@ -135,6 +135,11 @@ class ExpectedEvents:
         longest = max((len(paths[task]) for task in matching), default=0)
         return [task for task in matching if len(paths[task]) == longest]
 
+    def calls_instead_of(self, event: Event) -> list[Call]:
+        """Return the calls that a stored event's branch is making, or else its nearest running ancestor."""
+        tasks = set(self._tasks_of(event))
+        return [call for call in self._calls.values() if call.task in tasks]
+
     def _was_removed(self, event: Event) -> bool:
         """Return whether a code change has removed a stored call.
 

@@ -1,7 +1,8 @@
 """Following the stored event order in a re-run.
 
 - The next stored event is delivered as soon as its call has finished or its timer is set, and no other is.
-- If the code is idle and the event has not come, unlisted events that may lead to it are delivered.
+- If the code is idle and the event has not come, unlisted events that may lead to it are delivered. In
+  changed code, the calls that were added, removed or renamed are dealt with first.
 - If it cannot come any more, unchanged code is held back. For changed code, the event is skipped.
 """
 
@@ -17,6 +18,7 @@ from flowfabric.reruns.calls import SLEEP, Call, Timer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from flowfabric.reruns.additions import Additions
     from flowfabric.reruns.arrivals import Arrivals
     from flowfabric.reruns.expected import ExpectedEvents
     from flowfabric.reruns.order import Order, OrderLog
@@ -30,6 +32,7 @@ class Follower:
         arrivals: the calls and timers that wait at the gate.
         expected: the judge of whether a missing event may still come.
         log: the stored form of the order.
+        additions: the calls that go before all other events.
         look_again: a function that has ``advance`` called again soon, although no event may arrive.
         is_nested: whether the order is that of a step, whose code may differ between tries.
     """
@@ -41,11 +44,12 @@ class Follower:
         expected: ExpectedEvents,
         log: OrderLog,
         *,
+        additions: Additions,
         look_again: Callable[[], None],
         is_nested: bool,
     ) -> None:
         self._order, self._arrivals, self._expected, self._log = order, arrivals, expected, log
-        self._look_again, self._is_nested = look_again, is_nested
+        self._additions, self._look_again, self._is_nested = additions, look_again, is_nested
 
     def advance(self) -> bool:
         """Deliver or skip the next stored event, or take a step towards it. Return whether that was possible.
@@ -82,7 +86,7 @@ class Follower:
             if call.is_waiting and not was_cancelled:
                 self._skip()
                 return True
-            return self._arrivals.release(only=call, cancel=was_cancelled)
+            return self._arrivals.release(only=[call], cancel=was_cancelled)
         if was_cancelled and not isinstance(call.error, asyncio.CancelledError):
             call.error = asyncio.CancelledError()
         is_as_stored = was_cancelled or not call.is_cancelled
@@ -118,7 +122,7 @@ class Follower:
         """Skip a stored event that will not occur in this run, or hold unchanged code back."""
         arrivals = self._arrivals
         if not (event.flags & Flag.HINT or self._is_nested):
-            if arrivals.append(arrivals.earliest()):
+            if self._pass_edit(event, call) or arrivals.append(arrivals.earliest()):
                 return True
             self._require_tolerance(
                 event,
@@ -136,6 +140,24 @@ class Follower:
                 return False
         self._skip()
         return True
+
+    def _pass_edit(self, event: Event, call: Call | None) -> bool:
+        """Deal with an edit that keeps a stored event from coming, so that no later event overtakes it."""
+        if self._log.is_strict:
+            return False
+        arrivals, own = self._arrivals, self._expected.calls_instead_of(event)
+        new = [other for other in own if other.listed is None]
+        if self._additions.extend(other for other in own if other.is_movable):
+            return True
+        if call is None and not new and (own or event.flags & Flag.OPTIONAL):
+            self._skip()
+            return True
+        unlisted = (other for other in arrivals.calls.values() if other.listed is None)
+        if self._additions.extend(other for other in unlisted if other.is_addable):
+            return True
+        # Code that will be held back must not store another order first.
+        misfits = (parked.call for parked in arrivals.parked if parked.call.is_misfit())
+        return not any(other.is_ready for other in new) and self._additions.extend(misfits)
 
     def _require_tolerance(self, event: Event, problem: str) -> None:
         if self._log.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):

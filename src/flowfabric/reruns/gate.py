@@ -7,6 +7,7 @@ each try of a step has its own gate for the calls inside the step.
   depends only on the event order, even with queues, semaphores and task groups.
 - A re-run receives the stored events in their stored order, without waiting (``following``). No new call
   begins until then.
+- A call that a deployment has added returns before any other event (``additions``).
 - Other events are delivered in the order of their timestamps (``extending``).
 - A call with no concurrent activity is not listed in the order, so it adds no storage cost.
 
@@ -20,6 +21,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.core.order import Flag
+from flowfabric.reruns.additions import Additions
 from flowfabric.reruns.arrivals import Arrivals
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import FIRST, SLEEP, Call, Timer, next_tick
@@ -86,8 +88,15 @@ class Gate:
         self._quiescence = Quiescence(self.code, self._check)
         self._expected = ExpectedEvents(order, self.code, self.timers.pending, arrivals.calls, log)
         look_again = self._quiescence.schedule_later
+        self._additions = Additions(arrivals, self.code.run, look_again)
         self._follower = Follower(
-            order, arrivals, self._expected, log, look_again=look_again, is_nested=is_nested
+            order,
+            arrivals,
+            self._expected,
+            log,
+            additions=self._additions,
+            look_again=look_again,
+            is_nested=is_nested,
         )
         self._extender = Extender(arrivals, has_history=has_history)
         self.order, self.log, self._opener = order, log, None
@@ -141,6 +150,10 @@ class Gate:
         )
         call.activity = code.activity
         self._arrivals.calls[call.key] = call
+        if call.is_addable and self.order.overtaken is not None and call.key not in self.order.overtaken:
+            self._arrivals.addable.add(call)
+            if not call.is_alone and self._is_added(call):
+                self._additions.extend([call])
         if call.is_journalled:
             line = code.line(call.branch.path)
             if not call.is_optional:
@@ -220,7 +233,19 @@ class Gate:
         """Unregister a call that is returning to its caller."""
         self._arrivals.calls.pop(call.key, None)
         self._arrivals.ready.pop(call.key, None)
+        if call.is_addable:
+            self._arrivals.addable.discard(call)
         self.stop_looking(call)
+
+    def _is_added(self, call: Call) -> bool:
+        """Return whether an addable call that was never overtaken is made where no run has finished it."""
+        assert self.log is not None
+        order = self.order
+        if self.log.is_strict and (order.ahead or order.saved):
+            return False
+        if not order.ahead:
+            return self._extender.is_catching_up and not self._arrivals.has_news
+        return not order.ahead[0].flags & Flag.HINT and call.listed is not order.ahead[0] and call.is_movable
 
     def _is_alone(self, call: Call) -> bool:
         return call.is_alone and call.activity == self.code.activity
@@ -336,6 +361,8 @@ class Gate:
             arrivals.last_alone = call
             call.deliver()
             return True
+        if self._additions.pending:
+            return self._additions.advance()
         if self.order.ahead:
             return self._follower.advance()
         if self.timers.dormant:

@@ -178,7 +178,7 @@ class ReserveBlock:
 
     async def _enter_outside_steps(self) -> None:
         runtime, journal, claim = self._runtime, self._journal, self._runtime.claim
-        async with journal.call(self._journal_key, is_optional=True) as call:
+        async with journal.addable(self._journal_key) as call:
             await call.raise_stored_failure()
             entry = journal.find(self._journal_key, Role.RESERVATION)
             if entry is None:

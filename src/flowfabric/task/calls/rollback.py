@@ -105,7 +105,7 @@ async def on_rollback(
     journal_key = journal.next_key(f"{method} {name}", fingerprint=fingerprint_of_step, arguments=call)
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
     digest = bound_digest(call, runtime.sources) if is_digested else b""
-    async with journal.call(journal_key, is_optional=True) as journal_call:
+    async with journal.addable(journal_key) as journal_call:
         if compensations.cut_groups is not None and compensations.cut_groups.precede(journal_call.branch):
             compensations.doubtful[attachment_key(journal_key, Role.UNDO, 0)] = plain_text(name)
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
@@ -331,6 +331,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     is_same_code = functools.cache(runtime.has_recorded_with_this_code)
     has_returned = runtime.claim.has_fixed_result
     journal.repeats_failures, gate.timers.fires_timeouts = not has_returned, False
+    compensations.pass_added = lambda: not is_same_code() and _pass_added_calls(runtime, must_return=False)
     running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
     with engine_code():
         try:
@@ -340,7 +341,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
                 has_all = running.done() if has_returned else not compensations.has_unreached
                 goes_on = await _is_at_work(runtime, at_locks=not has_all)
                 if compensations.passable and not is_same_code():
-                    goes_on |= await _pass_added_calls(
+                    goes_on |= await _is_at_work(runtime, at_locks=False) or _pass_added_calls(
                         runtime, must_return=has_returned and not running.done()
                     )
                 if not goes_on:
@@ -348,6 +349,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
                 if has_all and not gate.is_busy:
                     until = min(until, time.monotonic() + GRACE_S)
         finally:
+            compensations.pass_added = None
             gate.close()
             replay.stop()
         until = time.monotonic() + GRACE_S
@@ -359,14 +361,12 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     return ending
 
 
-async def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
-    """Wake the branches whose new call precedes recorded ones, and return whether the re-run goes on.
+def _pass_added_calls(runtime: Runtime, *, must_return: bool) -> bool:
+    """Wake the branches whose new call precedes recorded ones, and return whether there were any.
 
     The branches that contain an unreached call go first, because any other new call may be the place where
     the run was stopped.
     """
-    if await _is_at_work(runtime, at_locks=False):
-        return True
     compensations = runtime.journal.compensations
     passable, matcher = compensations.passable, runtime.matcher
     earlier = {call: path for call, (path, position) in passable.items() if matcher.last_unreached(position)}

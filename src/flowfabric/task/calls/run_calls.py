@@ -122,7 +122,7 @@ class JournalledCalls:
             # The call can no longer be journalled. Its ids still derive from the journal key, which prevents
             # a re-run from repeating the call's effect.
             return await perform(RepeatableSender(runtime, journal_key, sender))
-        async with journal.call(journal_key, is_optional=True) as call:
+        async with journal.addable(journal_key) as call:
             entry = journal.get(journal_key, role)
             # The other calls' arguments are commands, to which the client adds new ids and times.
             has_own_values = role is Role.SUBMISSION or name[0] == "run.signal"

@@ -50,6 +50,7 @@ class Compensations:
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked,
             each with the path of its branch and the ``position`` at which it was called.
+        pass_added: a function that wakes those that were added, and returns whether there were any.
         position: the entry whose outcome has led that re-run to the code that is running, if there is one.
         passing_to: the last entry that was unreached when the first of those futures was woken for an entry.
         unstored_before_passing: a copy of ``unstored`` from that time.
@@ -57,6 +58,7 @@ class Compensations:
     """
 
     before_new_call: Callable[[], Awaitable[None]] | None = None
+    pass_added: Callable[[], bool] | None = None
     position: JournalEntry | None = None
     passing_to: JournalEntry | None = None
     unstored_before_passing: dict[JournalKey, Compensation]

@@ -7,6 +7,7 @@ import hashlib
 import logging
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.core.contract import Rule
 from flowfabric.core.order import Event, Splice, decode_splice, encode_splice
 from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
@@ -94,7 +95,10 @@ class GateLog:
         events: list[Event] = []
         for splice in splices:
             events[splice.start : splice.start + splice.removed] = splice.events
-        self._order = Order(events)
+        overtaken: set[str] | None = None if path or entries.claim.journal_format < FORMAT_5 else set()
+        if overtaken is not None and splices:
+            overtaken.update(*(splice.overtaken for splice in splices))
+        self._order = Order(events, overtaken)
         gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
 
     # The methods of the `OrderLog` protocol, which `Gate` calls
@@ -252,11 +256,12 @@ class GateLog:
         Each entry leaves the stored order valid for a re-run, even if the later entries are never written.
         """
         start, removed, events = change
-        for offset in range(0, max(len(events), len(given_up), 1), EVENTS_PER_ENTRY):
+        overtaken, self._order.newly_overtaken = tuple(self._order.newly_overtaken), []
+        for offset in range(0, max(len(events), len(given_up), len(overtaken), 1), EVENTS_PER_ENTRY):
             part = slice(offset, offset + EVENTS_PER_ENTRY)
             count = len(events[part])
             replaced = removed if offset + EVENTS_PER_ENTRY >= len(events) else min(removed, count)
-            value = encode_splice(Splice(writer, start, replaced, events[part]))
+            value = encode_splice(Splice(writer, start, replaced, events[part], overtaken[part]))
             journal_key, self._count = (self._name, self._count), self._count + 1
             await self._entries.record_bytes(journal_key, Role.ORDER, value, given_up=tuple(given_up[part]))
             start, removed = start + count, removed - replaced

@@ -283,12 +283,16 @@ class Journal(Entries):
         """
         return JournalCall(self, journal_key, label_of(journal_key), is_optional=is_optional)
 
+    def addable(self, journal_key: JournalKey) -> JournalCall:
+        """Return the context manager for a journalled call that a deployment may add anywhere."""
+        return AddableCall(self, journal_key, label_of(journal_key), is_optional=True)
+
     def unjournalled(self, kind: str) -> JournalCall:
         """Return the context manager for a call without a journal key, such as ``emit``.
 
         Only the call's position in the event order is stored.
         """
-        return JournalCall(self, None, kind, is_optional=True)
+        return AddableCall(self, None, kind, is_optional=True)
 
     async def begin(self, *, is_wait: bool = False) -> None:
         """Wait until the current call is allowed to perform its side effect or to start waiting.
@@ -376,7 +380,8 @@ class Journal(Entries):
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
         if self.claim.rollback is not None and self.compensations.inherited:
             is_checked = False  # The rollback reports the compensations that a corrected input has changed.
-        if new is not None and self.checks.is_rerun and is_checked and not gate.has_history_ready:
+        is_caught_up = call.is_added or not gate.has_history_ready
+        if new is not None and self.checks.is_rerun and is_checked and is_caught_up:
             await self.checks.verify(*new, call.branch, is_wait=is_wait)
         # A changed question is asked before the recorded calls that follow it, and has no effect to undo.
         if self.compensations.inherited and new and is_checked and not (is_wait or call.is_optional):
@@ -543,6 +548,7 @@ class JournalCall(Call):
             # The call comes from a thread pool or a callback. Other code may run concurrently with the call,
             # and a re-run may omit it.
             self.is_optional = self._is_concurrent = True
+            self.is_addable = False
             gate.code.add_branch(branch.path, branch.path)
         gate.enter(self)
         return self
@@ -585,6 +591,12 @@ class JournalCall(Call):
             self._report_failure()
         if log is not None and is_gated and self.is_journalled and error is None:
             log.returned += 1
+
+    def is_misfit(self) -> bool:
+        """Return whether the run will be held back when this new call begins."""
+        if self.new is None or self.log is None or self.listed or self._is_concurrent:
+            return False
+        return self._journal.checks.is_misfit(*self.new, self.log.gate)
 
     def _move_position(self) -> None:
         """Tell a rollback which entry the caller continues from."""
@@ -755,6 +767,17 @@ class JournalCall(Call):
             inner_markers=inner_markers,
             on_handled=self.on_handled,
         )
+
+
+class AddableCall(JournalCall):
+    """A call that a deployment may add anywhere, such as a note."""
+
+    is_addable = True
+
+    def pass_over(self) -> bool:
+        """Ask a rollback, which has blocked this new call, to go on. Return whether it does."""
+        pass_added = self._journal.compensations.pass_added
+        return pass_added is not None and pass_added()
 
 
 def waits_label(journal_key: JournalKey) -> str:

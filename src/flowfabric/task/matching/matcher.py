@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import Branch
+    from flowfabric.reruns.gate import Gate
     from flowfabric.task.journal.checks import Ending, KeyRequest
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.journal.journal import Journal
@@ -134,6 +135,10 @@ class Matcher:
         """Check that no recorded step was skipped before a new call starts."""
         if self.guard.has_records:
             await self.guard.verify(journal_key, role, branch, is_wait=is_wait)
+
+    def is_misfit(self, journal_key: JournalKey, role: Role, gate: Gate) -> bool:
+        """Return whether a new call would skip a recorded step, for which ``verify`` holds the run back."""
+        return self.is_rerun and self.guard.is_misfit(journal_key, role, gate)
 
     def before_running(self, journal_key: JournalKey, fingerprint: int) -> None:
         """Hold the execution back if a corrected input has moved a recorded call's item to this new call."""

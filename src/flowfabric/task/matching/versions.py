@@ -205,6 +205,12 @@ class JournalGuard:
             reason,
         )
 
+    def is_misfit(self, journal_key: JournalKey, role: Role, gate: Gate) -> bool:
+        """Return whether a new call would skip a recorded step, for which ``verify`` holds the run back."""
+        journal = self._journal
+        is_checked = journal.holds_misfits and role not in roles.ADDABLE and not journal.may_diverge()
+        return is_checked and self._skipped_step(journal_key, gate) is not None
+
     def require_compensations(self, missing: Sequence[JournalKey]) -> None:
         """Hold a strict or versioned handler's rollback back if it has not reached all compensations."""
         if self._journal.holds_misfits and (expected := self.expected(missing)):

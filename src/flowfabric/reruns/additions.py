@@ -1,0 +1,65 @@
+"""Finishing the calls that a deployment has added, before any other event is delivered.
+
+Earlier runs went past such a call's place without waiting. If an event were delivered during the call, the
+code after it would see that event earlier than they did.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from flowfabric.reruns.awaits import State
+from flowfabric.reruns.expected import OUTSIDE_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from flowfabric.reruns.activity import HandlerRun
+    from flowfabric.reruns.arrivals import Arrivals
+    from flowfabric.reruns.calls import Call
+
+
+class Additions:
+    """The added calls of one gate. One that has to wait, as for a budget, becomes an ordinary new call.
+
+    Args:
+        arrivals: the calls and timers that wait at the gate.
+        run: the handler run.
+        look_again: a function that has ``advance`` called again soon, although no event may arrive.
+
+    Attributes:
+        pending: the calls in the order in which they return, each with the time until which it is awaited.
+    """
+
+    def __init__(self, arrivals: Arrivals, run: HandlerRun, look_again: Callable[[], None]) -> None:
+        self._arrivals, self._run, self._look_again = arrivals, run, look_again
+        self.pending: dict[Call, float] = {}
+
+    def extend(self, calls: Iterable[Call]) -> bool:
+        """Put calls before all other events, each only once. Return whether any call is pending."""
+        for call in calls:
+            if not call.is_added:
+                call.is_added, self.pending[call] = True, time.monotonic() + OUTSIDE_S
+        return bool(self.pending)
+
+    def advance(self) -> bool:
+        """Let the pending calls begin, or the first one return. Return whether that was possible."""
+        arrivals = self._arrivals
+        call, until = next(iter(self.pending.items()))
+        is_present = arrivals.calls.get(call.key) is call
+        if is_present and not call.is_ready:
+            if arrivals.release(only=self.pending):
+                return True
+            if self._run.state_of(call.task) is State.IDLE:
+                if call.pass_over():
+                    return True
+            elif time.monotonic() < until:
+                self._look_again()
+                return False
+        elif is_present and call.listed is None:
+            arrivals.append(call)
+        elif is_present:
+            arrivals.deliver(call)  # It has taken the key of a later call, whose event is skipped.
+        del self.pending[call]
+        return True

@@ -1,0 +1,247 @@
+"""A deployment does not move an event in front of the results that the handler had received before it."""
+
+import asyncio
+from contextlib import suppress
+from contextvars import ContextVar
+
+import pytest
+
+from flowfabric import FlowFabric, Task
+from flowfabric.testing import simulate
+
+pytestmark = pytest.mark.slow
+
+APP = ContextVar("app")
+
+
+async def nothing(task): ...
+
+
+async def reserve(task):
+    async with task.reserve(tokens=1):
+        pass
+
+
+async def two_notes(task):
+    await task.note(stage="quoting")
+    await task.note(stage="still quoting")
+
+
+REPORTS = {
+    "note": lambda task: task.note(stage="quoting"),
+    "two notes": two_notes,
+    "tags": lambda task: task.set_tags({"shop.stage": "quoting"}),
+    "usage": lambda task: task.report_usage(tokens=1),
+    "progress": lambda task: task.progress(10),
+    "emit": lambda task: task.emit("quoting"),
+    "now": lambda task: task.now(),
+    "compensation": lambda task: task.on_rollback("forget", str),
+}
+ADDITIONS = REPORTS | {"reservation": reserve, "submission": lambda task: APP.get().submit("audit")}
+
+
+async def inline(task, group, first, work):
+    await first(task)
+    return await work()
+
+
+async def in_task(task, group, first, work):
+    return await group.create_task(inline(task, group, first, work))
+
+
+async def before_task(task, group, first, work):
+    await first(task)
+    return await group.create_task(work())
+
+
+async def in_gather(task, group, first, work):
+    return (await task.gather(inline(task, group, first, work)))[0]
+
+
+async def in_sibling(task, group, first, work):
+    prepared = asyncio.Event()
+
+    async def prepare():
+        await first(task)
+        prepared.set()
+
+    group.create_task(prepare())
+    await prepared.wait()
+    return await work()
+
+
+SHAPES = [inline, in_task, before_task, in_gather, in_sibling]
+
+
+def shop(effects, shape, first=nothing, quote="quote"):
+    """Return an app whose price is halved by a coupon or a sale that precedes the quote."""
+    ff = FlowFabric(strict=True)
+
+    @ff.handler(name="audit")
+    async def audit() -> None: ...
+
+    @ff.handler(name="order")
+    async def order(task: Task) -> int:
+        APP.set(ff)
+        discounts = []
+
+        async def listen():
+            while True:
+                discounts.append(await task.wait_for_signal("coupon"))
+
+        async def sales():
+            while True:
+                discounts.append(await task.sleep(100))
+
+        async def work():
+            await task.step(quote, effects.append, "quote")
+            price = 50 if discounts else 100
+            await task.step("charge", effects.append, f"charge {price}")
+            await task.on_rollback("refund", effects.append, f"refund {price}")
+            await task.sleep(150)
+            return price
+
+        async with asyncio.TaskGroup() as group:
+            listeners = [group.create_task(listen()), group.create_task(sales())]
+            price = await shape(task, group, first, work)
+            for listener in listeners:
+                listener.cancel()
+        return price
+
+    return ff
+
+
+async def price_after(old, *deployments, coupon):
+    async with simulate(old) as sim:
+        run = await old.submit("order")
+        await sim.settle()
+        if coupon == "before":
+            await run.signal("coupon")
+            await sim.settle()
+        for app in deployments:
+            await sim.deploy(app)
+            if coupon == "after" and await run.state() != "completed":
+                await run.signal("coupon")
+            await sim.advance(110)
+        if await run.state() != "completed":
+            await run.signal("done")
+        await sim.advance(200)
+        assert await run.state() == "completed"
+        return await run.result()
+
+
+every_shape = pytest.mark.parametrize("shape", SHAPES)
+every_coupon = pytest.mark.parametrize("coupon", ["after", "before", "none"])
+
+
+@every_shape
+@every_coupon
+@pytest.mark.parametrize("call", ADDITIONS)
+async def test_an_added_call_keeps_the_order(shape, coupon, call):
+    effects = []
+    assert (
+        await price_after(shop(effects, shape), shop(effects, shape, ADDITIONS[call]), coupon=coupon) == 100
+    )
+    assert effects == ["quote", "charge 100"]
+
+
+@every_shape
+@every_coupon
+@pytest.mark.parametrize("call", ["note", "two notes", "tags", "progress", "emit", "now"])
+async def test_a_removed_report_keeps_the_order(shape, coupon, call):
+    effects = []
+    assert await price_after(shop(effects, shape, REPORTS[call]), shop(effects, shape), coupon=coupon) == 100
+    assert effects == ["quote", "charge 100"]
+
+
+@every_shape
+@every_coupon
+@pytest.mark.parametrize("first", [nothing, two_notes])
+async def test_a_reverted_rename_keeps_the_order(shape, coupon, first):
+    old = shop(effects := [], shape)
+    assert await price_after(old, shop(effects, shape, first, "estimate"), old, coupon=coupon) == 100
+    assert effects == ["quote", "charge 100"]
+
+
+@every_coupon
+@pytest.mark.parametrize("shapes", [(in_task, before_task), (inline, in_gather), (in_gather, inline)])
+async def test_a_reverted_move_to_another_branch_keeps_the_order(shapes, coupon):
+    old = shop(effects := [], shapes[0])
+    assert await price_after(old, shop(effects, shapes[1]), old, coupon=coupon) == 100
+    assert effects == ["quote", "charge 100"]
+
+
+@every_shape
+@pytest.mark.parametrize("call", REPORTS)
+async def test_a_rollback_keeps_the_order_after_an_added_call(shape, call):
+    old = shop(effects := [], shape)
+    async with simulate(old) as sim:
+        run = await old.submit("order")
+        await sim.settle()
+        await run.signal("coupon")
+        await sim.settle()
+        await sim.deploy(shop(effects, shape, REPORTS[call]))
+        await run.cancel()
+        await sim.advance(10)
+    assert effects == ["quote", "charge 100", "refund 100"]
+
+
+async def packing(task):
+    await task.step("pack", str)
+    await task.note(stage="packed")
+    await task.sleep(150)
+
+
+async def retrying(task):
+    with suppress(ValueError):
+        await task.with_options(retries=1, backoff=150).step("pack", int, "")
+
+
+async def waiting(task):
+    with suppress(TimeoutError):
+        await task.wait_for_signal("never", timeout=150)
+
+
+STAGES = {
+    "step": lambda task: task.step("pack", task.sleep, 150),
+    "sleep": lambda task: task.sleep(150),
+    "signal": lambda task: task.race(task.wait_for_signal("never"), task.sleep(150)),
+    "group": lambda task: task.gather(task.sleep(150), task.step("pack", str)),
+    "same note": packing,
+    "retried step": retrying,
+    "wait": waiting,
+    "wait without timeout": lambda task: task.wait_for_signal("done"),
+}
+
+
+@every_coupon
+@pytest.mark.parametrize("shape", [inline, in_task, before_task, in_gather])
+@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize("call", ["note", "progress"])
+async def test_the_code_after_an_added_call_sees_no_later_event(shape, coupon, stage, call):
+    def app(first):
+        ff = FlowFabric(strict=True)
+
+        @ff.handler(name="order")
+        async def order(task: Task) -> int:
+            coupons = []
+
+            async def listen():
+                while True:
+                    coupons.append(await task.wait_for_signal("coupon"))
+
+            async def work():
+                price = 50 if coupons else 100
+                await STAGES[stage](task)
+                return price
+
+            async with asyncio.TaskGroup() as group:
+                listener = group.create_task(listen())
+                price = await shape(task, group, first, work)
+                listener.cancel()
+            return price
+
+        return ff
+
+    new = REPORTS[call]
+    assert await price_after(app(nothing), app(new), app(new), coupon=coupon) == 100
