@@ -23,6 +23,30 @@ async def around_a_backoff(task):
         await task.note(stage="failed")
 
 
+async def going_on(task):
+    for _ in range(2):
+        try:
+            await task.sleep(60)
+        except CancelledError:
+            continue
+
+
+async def in_a_listener(task):
+    async def listen():
+        try:
+            await task.wait_for_signal("stop")
+        except CancelledError:
+            return
+
+    listener = asyncio.create_task(listen())
+    await task.sleep(60)
+    listener.cancel()
+    try:
+        await listener
+    except CancelledError:
+        return
+
+
 async def in_gather(task):
     await asyncio.gather(around_a_sleep(task))
 
@@ -59,11 +83,17 @@ async def in_a_library(task):
 
 BY_PLACE = f"'job' has an except CancelledError block at {__file__}:"
 BY_CALL = "'job' calls 'free' in a finally or except block"  # A suspension cancels a branch.
-SKIPPED = {around_a_sleep: BY_PLACE, around_a_backoff: BY_PLACE, in_gather: BY_CALL, in_a_task_group: BY_CALL}
+SKIPPED = {
+    going_on: BY_PLACE,
+    around_a_sleep: BY_PLACE,
+    around_a_backoff: BY_PLACE,
+    in_gather: BY_CALL,
+    in_a_task_group: BY_CALL,
+}
 
 
-@pytest.mark.parametrize("body", [*SKIPPED, without_an_await, outside_the_try, in_a_library])
-async def test_a_block_that_awaits_is_reported_once(ff, sim, caplog, body):
+@pytest.mark.parametrize("body", [*SKIPPED, without_an_await, outside_the_try, in_a_library, in_a_listener])
+async def test_a_block_that_awaits_or_goes_on_is_reported_once(ff, sim, caplog, body):
     @ff.handler
     async def job(task: Task):
         await body(task)

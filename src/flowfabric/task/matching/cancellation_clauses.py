@@ -17,7 +17,7 @@ _CAUGHT: Final = "CancelledError"
 
 
 def skipped_clause(interrupt: BaseException, package: str) -> str | None:
-    """Return ``file:line`` of a package's clause that an interrupt has passed, if its block awaits."""
+    """Return ``file:line`` of a package's clause that an interrupt has passed, if it awaits or goes on."""
     for frame, line in walk_tb(interrupt.__traceback__):
         code = frame.f_code
         if _CAUGHT in code.co_names and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
@@ -39,8 +39,13 @@ def _clauses_in(filename: str) -> list[tuple[range, int]]:
         for statement in ast.walk(tree)
         if isinstance(statement, (ast.Try, ast.TryStar))
         for clause in statement.handlers
-        if _catches_cancellation(clause) and any(isinstance(node, ast.Await) for node in ast.walk(clause))
+        if _catches_cancellation(clause) and _awaits_or_goes_on(clause)
     ]
+
+
+def _awaits_or_goes_on(clause: ast.ExceptHandler) -> bool:
+    kinds = set(map(type, ast.walk(clause)))
+    return ast.Await in kinds or ast.Raise not in kinds
 
 
 def _catches_cancellation(clause: ast.ExceptHandler) -> bool:
