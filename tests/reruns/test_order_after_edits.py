@@ -245,3 +245,22 @@ async def test_the_code_after_an_added_call_sees_no_later_event(shape, coupon, s
 
     new = REPORTS[call]
     assert await price_after(app(nothing), app(new), app(new), coupon=coupon) == 100
+
+
+async def test_a_run_that_is_held_back_is_not_reported_as_completing(caplog):
+    def app(name):
+        ff = FlowFabric(strict=True)
+
+        @ff.handler(name="order")
+        async def order(task: Task) -> int:
+            with suppress(BaseException):
+                await task.step(name, int)
+                await task.sleep(100)
+            return 100
+
+        return ff
+
+    old = app("quote")
+    assert await price_after(old, app("estimate"), old, coupon="none") == 100
+    assert "is held back" in caplog.text
+    assert "is completing" not in caplog.text

@@ -337,7 +337,7 @@ class Invocation:
         )
         if self._worker.reruns_at_end:
             leased.lease.result = data, self._new_state
-        if self._unreached_steps:
+        if self._unreached_steps and not leased.lease.is_interrupted:
             log.warning(
                 Rule.CLEANUP.cited(
                     "%s is completing without having reached these recorded steps: %s. Their effects "
