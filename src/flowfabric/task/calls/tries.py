@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import logging
 import math
 import random
 import time
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from flowfabric.task.runtime import Runtime
+
+log = logging.getLogger("flowfabric.worker")
 
 Invoke = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A function that calls a step's function in a thread other than the event loop's."""
@@ -243,9 +246,10 @@ class Tries:
         limit = asyncio.timeout(min(timeout_ms, left_ms) / 1_000)
         if journal.claim.journal_format >= FORMAT_4 or self._deadline_at is not None:
             self._try.timeout = StepTimeout(journal, self._journal_key, self._try.index, limit, due_at)
+        watched = function if invoke is None else functools.partial(self._report_if_late, function, limit)
         try:
             async with limit:
-                return await self._call_function(function, gate, invoke)
+                return await self._call_function(watched, gate, invoke)
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -266,6 +270,22 @@ class Tries:
             raise
         finally:
             self._try.timeout = None
+
+    def _report_if_late(self, function: Callable[[], Any], limit: asyncio.Timeout) -> Any:
+        """Call a sync function in its thread, and warn if it runs to its end after the time limit."""
+        was_stopped = False
+        try:
+            return function()
+        except BaseException as error:
+            was_stopped = not isinstance(error, Exception)
+            raise
+        finally:
+            if limit.expired() and not was_stopped:
+                log.warning(
+                    "%s kept running after its time limit, because a thread cannot be stopped. Its outcome "
+                    "is dropped, but its effects remain. Use process=True or `async def` to stop it in time",
+                    self.describe(),
+                )
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
         """Call the step's function in a new branch, with its own ``Gate`` to order the calls inside the step.
