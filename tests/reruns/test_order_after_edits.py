@@ -264,3 +264,87 @@ async def test_a_run_that_is_held_back_is_not_reported_as_completing(caplog):
     assert await price_after(old, app("estimate"), old, coupon="none") == 100
     assert "is held back" in caplog.text
     assert "is completing" not in caplog.text
+
+
+async def note_with_a_later_one_s_name(task, is_new):
+    paid = []
+
+    async def pay():
+        if is_new:
+            await task.note(stage="starting")
+        price = 50 if paid else 100
+        paid.append(await task.step("charge", int, price))
+        await task.note(stage="paid")
+        return price
+
+    return await task.gather(pay(), pay())
+
+
+async def pool_with_a_first_note(task, is_new):
+    queue, shipped = list(range(6)), []
+
+    async def ship(number):
+        if is_new:
+            await task.note(stage="starting")
+        while queue:
+            item = queue.pop(0)
+            shipped.append((item, await task.step("ship", int, item)))
+            if item % 3 == number:
+                await task.note(stage="shipping")
+
+    await task.gather(ship(0), ship(1))
+    return shipped
+
+
+async def note_before_a_note_and_progress(task, is_new):
+    log = []
+
+    async def pay(number):
+        if is_new:
+            await task.note(stage="starting")
+        await task.step("charge", int)
+        await task.note(stage="paid")
+        await task.progress(50)
+        log.append(f"paid {number}")
+        log.append(await task.step("ship", str, number))
+
+    await task.gather(pay(0), pay(1))
+    return log
+
+
+async def step_before_a_reading(task, is_new):
+    async def pack():
+        await task.step("pack", int)
+        if is_new:
+            await task.step("label", asyncio.sleep, 0.01)
+
+    await task.gather(pack(), task.step("charge", int))
+    return await task.now()
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        note_with_a_later_one_s_name,
+        pool_with_a_first_note,
+        note_before_a_note_and_progress,
+        step_before_a_reading,
+    ],
+)
+async def test_every_later_rerun_sees_the_first_run_s_values(body):
+    seen = []
+
+    def app(is_new):
+        ff = FlowFabric(strict=True)
+
+        @ff.handler(name="order")
+        async def order(task: Task) -> int:
+            seen.append(await body(task, is_new))
+            for _ in range(3):
+                await task.sleep(100)
+            return 100
+
+        return ff
+
+    assert await price_after(app(False), app(True), app(True), coupon="none") == 100
+    assert seen == [seen[0]] * 4

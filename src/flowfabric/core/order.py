@@ -11,6 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
+from flowfabric.core.roles import call_digest
+
 
 class Flag(IntFlag):
     """Flags that describe one event in the delivery order."""
@@ -67,8 +69,16 @@ class Splice(msgspec.Struct, array_like=True, frozen=True):
     start: int
     removed: int
     events: list[Event]
-    overtaken: tuple[str, ...] = ()
-    """The keys of the notes and similar calls during which another event was delivered, from format 5 on."""
+    overtaken: tuple[tuple[int, int], ...] = ()
+    """The notes and similar calls that another event has overtaken, from format 5 on.
+
+    Each has a digest of its key, and one of its *place*: its name and the step or wait before it.
+    """
+
+
+def key_digest(key: str) -> int:
+    """Return the stored form of an overtaken call's key or place."""
+    return call_digest((key, 0))
 
 
 encode_splice: Final = msgspec.msgpack.Encoder().encode

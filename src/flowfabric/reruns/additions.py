@@ -37,29 +37,27 @@ class Additions:
         self.pending: dict[Call, float] = {}
 
     def extend(self, calls: Iterable[Call]) -> bool:
-        """Put calls before all other events, each only once. Return whether any call is pending."""
+        """Put calls before all other events, except those that wait. Return whether any is pending."""
         for call in calls:
-            if not call.is_added:
+            if call.is_ready or not call.is_added:
                 call.is_added, self.pending[call] = True, time.monotonic() + OUTSIDE_S
         return bool(self.pending)
 
     def advance(self) -> bool:
-        """Let the pending calls begin, or the first one return. Return whether that was possible."""
+        """Let the pending calls begin, or one of them return. Return whether that was possible."""
         arrivals = self._arrivals
-        call, until = next(iter(self.pending.items()))
-        is_present = arrivals.calls.get(call.key) is call
-        if is_present and not call.is_ready:
-            if arrivals.release(only=self.pending):
+        for call, until in self.pending.items():
+            is_present = arrivals.calls.get(call.key) is call
+            if call.is_ready or not is_present:
+                del self.pending[call]
+                if is_present and not call.is_delivered:
+                    arrivals.deliver_added(call)
                 return True
-            if self._run.state_of(call.task) is State.IDLE:
-                if call.pass_over():
-                    return True
-            elif time.monotonic() < until:
+            if call is next(iter(self.pending)) and arrivals.release(only=self.pending):
+                return True
+            if self._run.state_of(call.task) is not State.IDLE and time.monotonic() < until:
                 self._look_again()
                 return False
-        elif is_present and call.listed is None:
-            arrivals.append(call)
-        elif is_present:
-            arrivals.deliver(call)  # It has taken the key of a later call, whose event is skipped.
-        del self.pending[call]
+        if not next(iter(self.pending)).pass_over():
+            self.pending.clear()
         return True

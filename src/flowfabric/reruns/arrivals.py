@@ -6,7 +6,7 @@ import asyncio
 import heapq
 from typing import TYPE_CHECKING, NamedTuple
 
-from flowfabric.core.order import Event, Flag
+from flowfabric.core.order import Event, Flag, key_digest
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import Call, Moment, Timer, next_tick
 
@@ -37,7 +37,7 @@ class Arrivals:
         looking: the calls that are still looking up whether their outcome is already recorded.
         parked: the new calls that wait to begin.
         ready: the finished calls and due timers, by key.
-        addable: the addable calls during which no event has been delivered.
+        addable: the addable calls that no event but an added call's has overtaken, with their places.
         has_news: whether an event beyond the stored order has been delivered, other than an added call's.
         last_alone: the latest call that returned without an event, if no event has been delivered since.
     """
@@ -48,7 +48,7 @@ class Arrivals:
     def __init__(self, order: Order, code: GatedCode, timers: Timers) -> None:
         self._order, self._code, self._timers = order, code, timers
         self.calls: dict[str, Call] = {}
-        self.addable: set[Call] = set()
+        self.addable: dict[Call, int] = {}
         self.looking: set[Call] = set()
         self.parked: list[Parked] = []
         self.ready: dict[str, Call | Timer] = {}
@@ -120,11 +120,23 @@ class Arrivals:
         self.deliver(pending)
         return True
 
+    def deliver_added(self, call: Call) -> None:
+        """Let an added call return at once. It gets no new event if it has taken another call's key."""
+        event = self._order.ahead[0] if self._order.ahead else None
+        if event and call.may_stand_for(event) and self.calls.get(event.key, call) is call:
+            self._order.follow()
+        elif call.listed is None:
+            self.append(call)
+            return
+        self.deliver(call)
+
     def deliver(self, pending: Call | Timer) -> None:
         """Let a call return or a timer fire. Its event is the last in the order."""
         self.ready.pop(pending.key, None)
-        if self.addable:
-            self._order.newly_overtaken += sorted(call.key for call in self.addable if call is not pending)
+        if self.addable and not (isinstance(pending, Call) and pending.is_added):
+            self._order.newly_overtaken += (
+                (key_digest(call.key), at) for call, at in self.addable.items() if call is not pending
+            )
             self.addable.clear()
         self._code.activity += 1
         self.last_alone = None

@@ -145,6 +145,21 @@ class Call:
             listed is None or (listed.value is None and listed.flags == Flag.OPTIONAL)
         )
 
+    @property
+    def name(self) -> str:
+        """The key without its ordinal, which changes when a deployment adds an earlier use of the name."""
+        return self.key.rpartition("[")[0] if self.is_journalled else self.key
+
+    def may_stand_for(self, event: Event) -> bool:
+        """Return whether a stored event is the plain return of an addable call with this call's name."""
+        name = event.key.rpartition("[")[0] if event.key.endswith("]") else event.key
+        return (
+            name == self.name
+            and event.flags == Flag.OPTIONAL
+            and event.value is None
+            and not self.is_cancelled
+        )
+
     def is_misfit(self) -> bool:
         """Return whether the run will be held back when this new call begins."""
         return False

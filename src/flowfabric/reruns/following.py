@@ -145,19 +145,41 @@ class Follower:
         """Deal with an edit that keeps a stored event from coming, so that no later event overtakes it."""
         if self._log.is_strict:
             return False
-        arrivals, own = self._arrivals, self._expected.calls_instead_of(event)
-        new = [other for other in own if other.listed is None]
-        if self._additions.extend(other for other in own if other.is_movable):
+        own = self._expected.calls_instead_of(event)
+        if self._order.overtaken is not None and self._pass_addition_or_removal(event, call, own):
             return True
-        if call is None and not new and (own or event.flags & Flag.OPTIONAL):
-            self._skip()
-            return True
-        unlisted = (other for other in arrivals.calls.values() if other.listed is None)
-        if self._additions.extend(other for other in unlisted if other.is_addable):
-            return True
+        if any(other.is_ready and other.listed is None for other in own):
+            return False
         # Code that will be held back must not store another order first.
-        misfits = (parked.call for parked in arrivals.parked if parked.call.is_misfit())
-        return not any(other.is_ready for other in new) and self._additions.extend(misfits)
+        new = (parked.call for parked in self._arrivals.parked if not parked.is_wait or parked.call in own)
+        return self._additions.extend(other for other in new if other.is_misfit())
+
+    def _pass_addition_or_removal(self, event: Event, call: Call | None, own: list[Call]) -> bool:
+        """Finish the calls that were added before an event, or skip it. ``own`` are its branch's calls."""
+        is_required = not event.flags & Flag.OPTIONAL
+        before = (other for other in own if is_required or not other.listed or other.may_stand_for(event))
+        if self._additions.extend(other for other in before if other.is_movable):
+            return True
+        if call is not None or not own or not all(other.listed for other in own):
+            unlisted = [other for other in self._arrivals.calls.values() if other.listed is None]
+            if self._additions.extend(other for other in unlisted if other.is_addable):
+                return True
+            if call is not None or is_required or not self._may_drop(event, own, unlisted):
+                return False
+        self._skip()
+        return True
+
+    def _may_drop(self, event: Event, own: list[Call], unlisted: list[Call]) -> bool:
+        """Return whether to skip an optional event at once, because no new step leads its branch to it.
+
+        A reading such as ``task.now()`` would lose its value. So it is skipped only if it blocks a later
+        stored event, and no branch at all has a new step.
+        """
+        waits = {parked.call for parked in self._arrivals.parked if parked.is_wait}
+        steps = {call for call in unlisted if not (call.is_wait or call.is_waiting or call in waits)}
+        if event.value is None:
+            return steps.isdisjoint(own)
+        return not (own or steps) and any(key in self._order.listed for key in self._arrivals.ready)
 
     def _require_tolerance(self, event: Event, problem: str) -> None:
         if self._log.is_strict and not event.flags & (Flag.OPTIONAL | Flag.HINT):

@@ -20,7 +20,7 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.core.order import Flag
+from flowfabric.core.order import Flag, key_digest
 from flowfabric.reruns.additions import Additions
 from flowfabric.reruns.arrivals import Arrivals
 from flowfabric.reruns.awaits import Join
@@ -150,10 +150,12 @@ class Gate:
         )
         call.activity = code.activity
         self._arrivals.calls[call.key] = call
-        if call.is_addable and self.order.overtaken is not None and call.key not in self.order.overtaken:
-            self._arrivals.addable.add(call)
-            if not call.is_alone and self._is_added(call):
-                self._additions.extend([call])
+        if call.is_addable and self.order.overtaken is not None:
+            place = key_digest(f"{code.line(call.branch.path).anchor} {call.name}")
+            if place not in self.order.overtaken:
+                self._arrivals.addable[call] = place
+                if not call.is_alone and self._is_added(call):
+                    self._additions.extend([call])
         if call.is_journalled:
             line = code.line(call.branch.path)
             if not call.is_optional:
@@ -234,18 +236,18 @@ class Gate:
         self._arrivals.calls.pop(call.key, None)
         self._arrivals.ready.pop(call.key, None)
         if call.is_addable:
-            self._arrivals.addable.discard(call)
+            self._arrivals.addable.pop(call, None)
         self.stop_looking(call)
 
     def _is_added(self, call: Call) -> bool:
-        """Return whether an addable call that was never overtaken is made where no run has finished it."""
+        """Return whether a call that was never overtaken may be an added one, and so must go first."""
         assert self.log is not None
         order = self.order
         if self.log.is_strict and (order.ahead or order.saved):
             return False
         if not order.ahead:
             return self._extender.is_catching_up and not self._arrivals.has_news
-        return not order.ahead[0].flags & Flag.HINT and call.listed is not order.ahead[0] and call.is_movable
+        return not order.ahead[0].flags & Flag.HINT and call.is_movable
 
     def _is_alone(self, call: Call) -> bool:
         return call.is_alone and call.activity == self.code.activity

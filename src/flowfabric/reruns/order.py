@@ -48,14 +48,14 @@ class Order:
         listed: the events in ``ahead``, by key.
         optional: the keys of all stored events that a re-run may omit.
         saved: the number of delivered events that are stored.
-        overtaken: the keys of the addable calls during which an earlier run has delivered another event, or
+        overtaken: the places of the addable calls during which an earlier run has delivered another event, or
             None if the stored order does not say.
-        newly_overtaken: the keys of those calls in this run, until they are stored.
+        newly_overtaken: those calls of this run, until they are stored as ``Splice.overtaken``.
     """
 
-    def __init__(self, stored: Iterable[Event] = (), overtaken: Collection[str] | None = None) -> None:
+    def __init__(self, stored: Iterable[Event] = (), overtaken: Collection[int] | None = None) -> None:
         self.overtaken = overtaken
-        self.newly_overtaken: list[str] = []
+        self.newly_overtaken: list[tuple[int, int]] = []
         self.delivered: list[Event] = []
         self.ahead = deque(stored)
         self.listed = {event.key: event for event in self.ahead}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.core.contract import Rule
-from flowfabric.core.order import Event, Splice, decode_splice, encode_splice
+from flowfabric.core.order import Event, Splice, decode_splice, encode_splice, key_digest
 from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
 from flowfabric.reruns.order import Change, Order
 from flowfabric.task.journal.entries import Entries, attachment_key
@@ -95,9 +95,9 @@ class GateLog:
         events: list[Event] = []
         for splice in splices:
             events[splice.start : splice.start + splice.removed] = splice.events
-        overtaken: set[str] | None = None if path or entries.claim.journal_format < FORMAT_5 else set()
-        if overtaken is not None and splices:
-            overtaken.update(*(splice.overtaken for splice in splices))
+        overtaken: set[int] | None = None
+        if not path and entries.claim.journal_format >= FORMAT_5:
+            overtaken = _overtaken_places(splices, events) if splices else set()
         self._order = Order(events, overtaken)
         gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
 
@@ -322,6 +322,13 @@ class GateLog:
                     markers[inner] = attachment_role(inner[0]) or Role.RETRY, failure.recorded_at
                 markers[failure.marker] = failure.marker_role, failure.recorded_at
         await asyncio.gather(*(self._entries.record_marker(key, *marker) for key, marker in markers.items()))
+
+
+def _overtaken_places(splices: list[Splice], events: list[Event]) -> set[int]:
+    """Return the places of the overtaken calls, except those whose events have been removed again."""
+    removed = {event.key for splice in splices for event in splice.events} - {event.key for event in events}
+    digests = set(map(key_digest, removed))
+    return {place for splice in splices for key, place in splice.overtaken if key not in digests}
 
 
 def _digest(text: str) -> str:
