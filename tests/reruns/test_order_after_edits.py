@@ -312,6 +312,17 @@ async def note_before_a_note_and_progress(task, is_new):
     return log
 
 
+async def note_before_a_reading_and_a_note(task, is_new):
+    async def stamp():
+        if is_new:
+            await task.note(stage="starting")
+        now = await task.now()
+        await task.note(stage="stamped")
+        return now
+
+    return await task.gather(stamp(), stamp())
+
+
 async def step_before_a_reading(task, is_new):
     async def pack():
         await task.step("pack", int)
@@ -329,6 +340,7 @@ async def step_before_a_reading(task, is_new):
         pool_with_a_first_note,
         note_before_a_note_and_progress,
         step_before_a_reading,
+        note_before_a_reading_and_a_note,
     ],
 )
 async def test_every_later_rerun_sees_the_first_run_s_values(body):
@@ -348,3 +360,39 @@ async def test_every_later_rerun_sees_the_first_run_s_values(body):
 
     assert await price_after(app(False), app(True), app(True), coupon="none") == 100
     assert seen == [seen[0]] * 4
+
+
+@pytest.mark.parametrize("interruption", ["sleep", "crash"])
+async def test_new_notes_do_not_starve_a_step(ff, sim, interruption):
+    crashes = [sim.crash] if interruption == "crash" else []
+
+    @ff.handler
+    async def order(task: Task) -> bool:
+        await (task.sleep(25) if interruption == "sleep" else task.step("begin", int))
+        if crashes:
+            await crashes.pop()()
+        assert task.notes == {}
+        async with asyncio.TaskGroup() as group:
+            packing = group.create_task(task.step("pack", int))
+            for _ in range(20):
+                await task.note(stage="packing")
+            return packing.done()
+
+    assert await (await ff.submit(order)).result()
+
+
+async def test_a_waiting_reservation_does_not_overtake_a_timer_after_an_outage(ff, sim):
+    @ff.handler(budgets=["minute"])
+    async def order(task: Task) -> str | None:
+        async def spend():
+            async with task.reserve(tokens=6):
+                return "spent"
+
+        await task.report_usage(tokens=6)
+        return await task.race(spend(), task.sleep(30))
+
+    await ff.create_budget("minute", hard={"tokens": 10}, reset_every=60, on_hard_limit="pause")
+    run = await ff.submit(order)
+    await sim.advance(1)
+    await sim.outage(100)
+    assert await run.result() is None

@@ -35,6 +35,12 @@ class Additions:
     def __init__(self, arrivals: Arrivals, run: HandlerRun, look_again: Callable[[], None]) -> None:
         self._arrivals, self._run, self._look_again = arrivals, run, look_again
         self.pending: dict[Call, float] = {}
+        self._uses: dict[int, int] = {}
+
+    def count(self, place: int) -> int:
+        """Count a call at a place and return the total, so that no loop need starve other events."""
+        self._uses[place] = self._uses.get(place, 0) + 1
+        return self._uses[place]
 
     def extend(self, calls: Iterable[Call]) -> bool:
         """Put calls before all other events, except those that wait. Return whether any is pending."""

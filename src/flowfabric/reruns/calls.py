@@ -95,6 +95,7 @@ class Call:
         is_journalled: whether the call has a journal key, unlike ``emit`` and ``progress``.
         is_optional: whether a re-run may omit the call.
         is_addable: whether a deployment may add the call anywhere, as it may a note.
+        is_report: whether it is addable and only writes to its own run, unlike a submission.
         is_added: whether the gate has put the call before all other events; see ``additions``.
         is_wait: whether the call was ended by a signal, a timer or the end of another execution.
         is_waiting: whether the call is a wait that the store has not answered yet.
@@ -107,7 +108,7 @@ class Call:
     """
 
     moment = NOW
-    is_wait = is_waiting = is_alone = is_ready = is_delivered = is_addable = is_added = False
+    is_wait = is_waiting = is_alone = is_ready = is_delivered = is_addable = is_report = is_added = False
     activity = 0
     listed: Event | None = None
     value: Any = None

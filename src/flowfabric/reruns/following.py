@@ -157,7 +157,8 @@ class Follower:
     def _pass_addition_or_removal(self, event: Event, call: Call | None, own: list[Call]) -> bool:
         """Finish the calls that were added before an event, or skip it. ``own`` are its branch's calls."""
         is_required = not event.flags & Flag.OPTIONAL
-        before = (other for other in own if is_required or not other.listed or other.may_stand_for(event))
+        is_kept = is_required or event.value is not None
+        before = (other for other in own if is_kept or not other.listed or other.may_stand_for(event))
         if self._additions.extend(other for other in before if other.is_movable):
             return True
         if call is not None or not own or not all(other.listed for other in own):

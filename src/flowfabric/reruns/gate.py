@@ -24,7 +24,7 @@ from flowfabric.core.order import Flag, key_digest
 from flowfabric.reruns.additions import Additions
 from flowfabric.reruns.arrivals import Arrivals
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.calls import FIRST, SLEEP, Call, Timer, next_tick
+from flowfabric.reruns.calls import FIRST, REPEATS_MAX, SLEEP, Call, Timer, next_tick
 from flowfabric.reruns.code import GatedCode
 from flowfabric.reruns.expected import ExpectedEvents
 from flowfabric.reruns.extending import Extender
@@ -154,7 +154,7 @@ class Gate:
             place = key_digest(f"{code.line(call.branch.path).anchor} {call.name}")
             if place not in self.order.overtaken:
                 self._arrivals.addable[call] = place
-                if not call.is_alone and self._is_added(call):
+                if not call.is_alone and self._is_added(call, place):
                     self._additions.extend([call])
         if call.is_journalled:
             line = code.line(call.branch.path)
@@ -215,6 +215,7 @@ class Gate:
         if not self.is_ordering:
             return
         if not self._needs_listing(call):
+            self._arrivals.has_news |= call.is_wait and not self.order.ahead
             if self.code.moves == self._quiescence.rested_at:
                 self._arrivals.last_alone = call
                 return
@@ -239,15 +240,21 @@ class Gate:
             self._arrivals.addable.pop(call, None)
         self.stop_looking(call)
 
-    def _is_added(self, call: Call) -> bool:
+    def _is_added(self, call: Call, place: int) -> bool:
         """Return whether a call that was never overtaken may be an added one, and so must go first."""
         assert self.log is not None
         order = self.order
         if self.log.is_strict and (order.ahead or order.saved):
             return False
-        if not order.ahead:
-            return self._extender.is_catching_up and not self._arrivals.has_news
-        return not order.ahead[0].flags & Flag.HINT and call.is_movable
+        if order.ahead:
+            is_past, uses_max = call.is_movable and not order.ahead[0].flags & Flag.HINT, REPEATS_MAX
+        else:
+            # The call may also be simply the next one, so it must cost little to put it first.
+            is_past, uses_max = (
+                call.is_report and self._extender.is_catching_up and not self._arrivals.has_news,
+                1,
+            )
+        return is_past and self._additions.count(place) <= uses_max
 
     def _is_alone(self, call: Call) -> bool:
         return call.is_alone and call.activity == self.code.activity

@@ -85,7 +85,11 @@ async def write_once(
 ) -> None:
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
     journal = runtime.journal
-    async with journal.unjournalled(method) if journal_key is None else journal.addable(journal_key) as call:
+    async with (
+        journal.unjournalled(method)
+        if journal_key is None
+        else journal.addable(journal_key, is_report=True) as call
+    ):
         if journal_key is not None and (entry := journal.find(journal_key, role)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return

@@ -105,7 +105,7 @@ async def on_rollback(
     journal_key = journal.next_key(f"{method} {name}", fingerprint=fingerprint_of_step, arguments=call)
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
     digest = bound_digest(call, runtime.sources) if is_digested else b""
-    async with journal.addable(journal_key) as journal_call:
+    async with journal.addable(journal_key, is_report=True) as journal_call:
         if compensations.cut_groups is not None and compensations.cut_groups.precede(journal_call.branch):
             compensations.doubtful[attachment_key(journal_key, Role.UNDO, 0)] = plain_text(name)
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:

@@ -89,7 +89,7 @@ async def _report(
             return await _report_spent(runtime, budgets, amounts, journal_key, is_again=True)
     is_new = journal_key not in journal.recorded
     if is_new and (replay := journal.compensations.replaying()):
-        async with journal.addable(journal_key) as call:
+        async with journal.addable(journal_key, is_report=True) as call:
             await call.raise_stored_failure(_report_once)
             await journal.pass_over(replay)
         return UsageApplied()
@@ -98,7 +98,7 @@ async def _report(
         journal_key,
         functools.partial(_report_once, runtime, budgets, amounts, journal_key),
         role=Role.USAGE,
-        call=journal.addable(journal_key),
+        call=journal.addable(journal_key, is_report=True),
     )
     if is_new and runtime.spending.is_paused and not reservations_around():
         async with journal.unjournalled("pause"):

@@ -283,9 +283,11 @@ class Journal(Entries):
         """
         return JournalCall(self, journal_key, label_of(journal_key), is_optional=is_optional)
 
-    def addable(self, journal_key: JournalKey) -> JournalCall:
+    def addable(self, journal_key: JournalKey, *, is_report: bool = False) -> JournalCall:
         """Return the context manager for a journalled call that a deployment may add anywhere."""
-        return AddableCall(self, journal_key, label_of(journal_key), is_optional=True)
+        call = AddableCall(self, journal_key, label_of(journal_key), is_optional=True)
+        call.is_report = is_report
+        return call
 
     def unjournalled(self, kind: str) -> JournalCall:
         """Return the context manager for a call without a journal key, such as ``emit``.
