@@ -247,14 +247,11 @@ class Gate:
         if self.log.is_strict and (order.ahead or order.saved):
             return False
         if order.ahead:
-            is_past, uses_max = call.is_movable and not order.ahead[0].flags & Flag.HINT, REPEATS_MAX
-        else:
-            # The call may also be simply the next one, so it must cost little to put it first.
-            is_past, uses_max = (
-                call.is_report and self._extender.is_catching_up and not self._arrivals.has_news,
-                1,
-            )
-        return is_past and self._additions.count(place) <= uses_max
+            is_past = call.is_movable and not order.ahead[0].flags & Flag.HINT
+            return is_past and self._additions.count(place) <= REPEATS_MAX
+        # The call may also be simply the next one, so it must cost little to put it first.
+        is_past = self._extender.is_catching_up and not self._arrivals.has_news
+        return is_past and call.is_report and self._additions.count(place) == 1
 
     def _is_alone(self, call: Call) -> bool:
         return call.is_alone and call.activity == self.code.activity
