@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.order import Event, Flag
+from flowfabric.core.roles import key_of_label
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -149,13 +150,12 @@ class Call:
     @property
     def name(self) -> str:
         """The key without its ordinal, which changes when a deployment adds an earlier use of the name."""
-        return self.key.rpartition("[")[0] if self.is_journalled else self.key
+        return _without_ordinal(self.key)
 
     def may_stand_for(self, event: Event) -> bool:
         """Return whether a stored event is the plain return of an addable call with this call's name."""
-        name = event.key.rpartition("[")[0] if event.key.endswith("]") else event.key
         return (
-            name == self.name
+            _without_ordinal(event.key) == self.name
             and event.flags == Flag.OPTIONAL
             and event.value is None
             and not self.is_cancelled
@@ -319,6 +319,11 @@ class Line:
         number = self._uses.get(kind, 0) - 1
         if key == f"{self.anchor} {kind} {number}":
             self._uses[kind] = number
+
+
+def _without_ordinal(key: str) -> str:
+    journal_key = key_of_label(key)
+    return key if journal_key is None else journal_key[0]
 
 
 def anchor_and_kind(key: str) -> tuple[str, str] | None:
