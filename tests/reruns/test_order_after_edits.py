@@ -8,6 +8,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.testing import simulate
+from tests.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 
@@ -111,8 +112,8 @@ def shop(effects, shape, first=nothing, quote="quote"):
     return ff
 
 
-async def price_after(old, *deployments, coupon):
-    async with simulate(old) as sim:
+async def price_after(old, *deployments, coupon, simulating=simulate):
+    async with simulating(old) as sim:
         run = await old.submit("order")
         await sim.settle()
         if coupon == "before":
@@ -396,3 +397,11 @@ async def test_a_waiting_reservation_does_not_overtake_a_timer_after_an_outage(f
     await sim.advance(1)
     await sim.outage(100)
     assert await run.result() is None
+
+
+@everywhere
+@every_coupon
+async def test_an_added_note_keeps_the_order_on_every_store(simulating, coupon):
+    old, new = shop(effects := [], in_task), shop(effects, in_task, two_notes)
+    assert await price_after(old, new, coupon=coupon, simulating=simulating) == 100
+    assert effects == ["quote", "charge 100"]
