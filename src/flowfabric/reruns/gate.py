@@ -31,6 +31,7 @@ from flowfabric.reruns.extending import Extender
 from flowfabric.reruns.following import Follower
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.quiescence import Quiescence
+from flowfabric.reruns.restorations import Restorations
 from flowfabric.reruns.timers import Timers
 
 if TYPE_CHECKING:
@@ -89,6 +90,7 @@ class Gate:
         self._expected = ExpectedEvents(order, self.code, self.timers.pending, arrivals.calls, log)
         look_again = self._quiescence.schedule_later
         self._additions = Additions(arrivals, self.code.run, look_again)
+        self._restorations = Restorations(order, arrivals) if order.deleted else None
         self._follower = Follower(
             order,
             arrivals,
@@ -150,6 +152,8 @@ class Gate:
         )
         call.activity = code.activity
         self._arrivals.calls[call.key] = call
+        if self._restorations is not None:
+            self._restorations.enter(call)
         if call.is_addable and self.order.overtaken is not None:
             place = key_digest(f"{code.line(call.branch.path).anchor} {call.name}")
             if place not in self.order.overtaken:
@@ -238,6 +242,8 @@ class Gate:
         self._arrivals.ready.pop(call.key, None)
         if call.is_addable:
             self._arrivals.addable.pop(call, None)
+        if self._restorations is not None:
+            self._restorations.leave(call)
         self.stop_looking(call)
 
     def _is_added(self, call: Call, place: int) -> bool:
@@ -369,6 +375,8 @@ class Gate:
             return True
         if self._additions.pending:
             return self._additions.advance()
+        if self._restorations is not None and (restored := self._restorations.due()) is not None:
+            return restored.is_ready and arrivals.append(restored)
         if self.order.ahead:
             return self._follower.advance()
         if self.timers.dormant:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, NoReturn, Protocol
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
 
 from flowfabric.core.order import Event, Flag
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Mapping
 
 Change = tuple[int, int, list[Event]]
 """An edit to the stored event order: a position, a number of events to remove, and events to insert."""
+
+
+class Place(NamedTuple):
+    """A deleted event's rank among the deleted ones, and the key of the last remaining event before it."""
+
+    rank: int
+    after: str
 
 
 class OrderLog(Protocol):
@@ -51,10 +58,16 @@ class Order:
         overtaken: the places of the addable calls during which an earlier run has delivered another event, or
             None if the stored order does not say.
         newly_overtaken: those calls of this run, until they are stored as ``Splice.overtaken``.
+        deleted: the places of the events that other code has deleted, by key; see ``restorations``.
     """
 
-    def __init__(self, stored: Iterable[Event] = (), overtaken: Collection[int] | None = None) -> None:
-        self.overtaken = overtaken
+    def __init__(
+        self,
+        stored: Iterable[Event] = (),
+        overtaken: Collection[int] | None = None,
+        deleted: Mapping[str, Place] | None = None,
+    ) -> None:
+        self.overtaken, self.deleted = overtaken, deleted or {}
         self.newly_overtaken: list[tuple[int, int]] = []
         self.delivered: list[Event] = []
         self.ahead = deque(stored)

@@ -12,6 +12,7 @@ from flowfabric.core.contract import Rule
 from flowfabric.core.order import Event, Splice, decode_splice, encode_splice, key_digest
 from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
 from flowfabric.reruns.order import Change, Order
+from flowfabric.reruns.restorations import deleted_places
 from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
 from flowfabric.task.stored_errors.exceptions import StepFailure
@@ -98,7 +99,8 @@ class GateLog:
         overtaken: set[int] | None = None
         if not path and entries.claim.journal_format >= FORMAT_5:
             overtaken = _overtaken_places(splices, events) if splices else set()
-        self._order = Order(events, overtaken)
+        has_deletions = splices and not path and any(splice.removed for splice in splices)
+        self._order = Order(events, overtaken, deleted_places(splices) if has_deletions else None)
         gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
 
     # The methods of the `OrderLog` protocol, which `Gate` calls
