@@ -1,12 +1,21 @@
 """A call that one deployment removes and another restores returns at its original place among the events."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.testing import simulate
-from tests.reruns.test_order_after_edits import SHAPES, before_task, every_coupon, in_task, price_after, shop
+from tests.reruns.test_order_after_edits import (
+    SHAPES,
+    before_task,
+    every_coupon,
+    in_task,
+    nothing,
+    price_after,
+    shop,
+)
 from tests.simulations import everywhere
 
 pytestmark = pytest.mark.slow
@@ -117,3 +126,49 @@ async def test_a_restored_step_keeps_the_order_on_every_store(simulating):
     old = shop(effects := [], in_task, two_steps)
     assert await price_after(old, shop(effects, in_task), old, coupon="after", simulating=simulating) == 100
     assert effects == ["quote", "charge 100"]
+
+
+async def timed_out(task):
+    with suppress(TimeoutError):
+        async with asyncio.timeout(5):
+            await task.wait_for_signal("never")
+
+
+async def raced(task):
+    await task.race(task.sleep(5), task.wait_for_signal("never"))
+
+
+@pytest.mark.parametrize("wait", [timed_out, raced])
+async def test_a_restored_wait_is_cancelled_at_its_place(wait):
+    def app(wait, seen):
+        ff = FlowFabric()
+
+        @ff.handler(name="order")
+        async def order(task: Task) -> None:
+            ended = []
+
+            async def early():
+                await wait(task)
+                ended.append("early")
+                await task.note(stage="waited")
+
+            async def late():
+                await task.sleep(10)
+                ended.append("late")
+
+            await task.gather(early(), late())
+            seen.append(ended)
+            for _ in range(2):
+                await task.gather(task.step("pack", str), task.sleep(100))
+
+        return ff
+
+    old = app(wait, seen := [])
+    async with simulate(old, strict=False) as sim:
+        run = await old.submit("order")
+        await sim.advance(20)
+        for deployed in (app(nothing, []), old):
+            await sim.deploy(deployed)
+            await sim.advance(100)
+        assert await run.state() == "completed"
+    assert seen == [["early", "late"]] * 2

@@ -90,7 +90,7 @@ class Gate:
         self._expected = ExpectedEvents(order, self.code, self.timers.pending, arrivals.calls, log)
         look_again = self._quiescence.schedule_later
         self._additions = Additions(arrivals, self.code.run, look_again)
-        self._restorations = Restorations(order, arrivals) if order.deleted else None
+        self._restorations = Restorations(order, arrivals, self.timers.pending) if order.deleted else None
         self._follower = Follower(
             order,
             arrivals,
@@ -375,8 +375,8 @@ class Gate:
             return True
         if self._additions.pending:
             return self._additions.advance()
-        if self._restorations is not None and (restored := self._restorations.due()) is not None:
-            return restored.is_ready and arrivals.append(restored)
+        if self._restorations is not None and (has_moved := self._restorations.advance()) is not None:
+            return has_moved
         if self.order.ahead:
             return self._follower.advance()
         if self.timers.dormant:

@@ -15,10 +15,19 @@ Change = tuple[int, int, list[Event]]
 
 
 class Place(NamedTuple):
-    """A deleted event's rank among the deleted ones, and the key of the last remaining event before it."""
+    """The place of a deleted event.
+
+    Attributes:
+        rank: its position among the deleted events.
+        after: the key of the last remaining event before it.
+        flags: its flags.
+        previous: the event directly before it, if that was deleted too.
+    """
 
     rank: int
     after: str
+    flags: int
+    previous: Event | None
 
 
 class OrderLog(Protocol):

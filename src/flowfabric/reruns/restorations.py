@@ -5,21 +5,22 @@ Code that skips a call deletes its event from the order, but the stored edits st
 
 from __future__ import annotations
 
+import asyncio
 from bisect import insort
 from typing import TYPE_CHECKING
 
+from flowfabric.core.order import Event, Flag, Splice
 from flowfabric.reruns.order import Order, Place
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
-    from flowfabric.core.order import Event, Splice
     from flowfabric.reruns.arrivals import Arrivals
-    from flowfabric.reruns.calls import Call
+    from flowfabric.reruns.calls import Call, Timer
 
 
 def deleted_places(splices: Iterable[Splice]) -> dict[str, Place]:
-    """Return the places of the required calls whose events were deleted, other than for a retry, by key."""
+    """Return the places of the events that were deleted, other than for a retry, by key."""
     events: list[Event] = []
     originals: dict[str, tuple[Event, str]] = {}
     for splice in splices:
@@ -34,34 +35,56 @@ def deleted_places(splices: Iterable[Splice]) -> dict[str, Place]:
         events[replaced] = splice.events
     remaining = {event.key for event in events}
     places: dict[str, Place] = {}
-    for key, (_, previous) in originals.items():
-        if key not in remaining:
-            places[key] = Place(len(places), places[previous].after if previous in places else previous)
-    return {key: place for key, place in places.items() if not originals[key][0].flags}
+    for key, (event, previous) in originals.items():
+        if key in remaining:
+            continue
+        if previous in places:
+            places[key] = Place(len(places), places[previous].after, event.flags, originals[previous][0])
+        else:
+            places[key] = Place(len(places), previous, event.flags, None)
+    return {key: place for key, place in places.items() if not place.flags & (Flag.HINT | Flag.SEQUENTIAL)}
 
 
 class Restorations:
     """The restored calls of one gate that have not returned, in the order of their deleted events."""
 
-    def __init__(self, order: Order, arrivals: Arrivals) -> None:
-        self._order, self._arrivals = order, arrivals
+    def __init__(self, order: Order, arrivals: Arrivals, timers: Mapping[str, Timer]) -> None:
+        self._order, self._arrivals, self._timers = order, arrivals, timers
         self._pending: list[Call] = []
 
     def enter(self, call: Call) -> None:
-        """Register a call if its event was deleted."""
-        if call.key in self._order.deleted:
-            insort(self._pending, call, key=lambda other: self._order.deleted[other.key])
+        """Register a call if its event was deleted. A note or the like is left to ``additions``."""
+        if call.key in self._order.deleted and call.is_journalled and not call.is_addable:
+            insort(self._pending, call, key=lambda other: self._order.deleted[other.key].rank)
 
     def leave(self, call: Call) -> None:
         """Unregister a call that is returning."""
         if call in self._pending:
             self._pending.remove(call)
 
-    def due(self) -> Call | None:
-        """Return the first call whose place has been reached, and that has or is reading its outcome."""
+    def advance(self) -> bool | None:
+        """End the first call whose place has been reached, as it ended before.
+
+        Return whether that was possible yet, or None if other events need not wait for any such call.
+        """
+        arrivals = self._arrivals
         for call in self._pending:
-            if self._order.deleted[call.key].after in self._order.listed:
+            place = self._order.deleted[call.key]
+            if place.after in self._order.listed:
                 break
-            if call.key in self._arrivals.ready or call in self._arrivals.looking:
-                return call
+            if place.flags & Flag.CANCELLED:
+                if call.is_cancel_requested or call.branch.is_stopped:
+                    if not call.is_ready:
+                        return arrivals.release(only=[call], cancel=True)
+                    call.error = call.error if call.is_cancelled else asyncio.CancelledError()
+                    return arrivals.append(call)
+                if arrivals.append(self._timer_of(place.previous)):
+                    return True
+            elif call.key in arrivals.ready or call in arrivals.looking:
+                return call.is_ready and arrivals.append(call)
         return None
+
+    def _timer_of(self, event: Event | None) -> Timer | None:
+        if event is None or (timer := self._timers.get(event.key)) is None:
+            return None
+        return timer if timer.has_duration_of(event) else None
