@@ -8,6 +8,7 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.testing import simulate
 from tests.reruns.test_order_after_edits import (
+    ADDITIONS,
     SHAPES,
     before_task,
     every_coupon,
@@ -172,3 +173,41 @@ async def test_a_restored_wait_is_cancelled_at_its_place(wait):
             await sim.advance(100)
         assert await run.state() == "completed"
     assert seen == [["early", "late"]] * 2
+
+
+@pytest.mark.parametrize("first", ["note", "reservation"])
+async def test_branches_keep_their_order_behind_an_added_sleep(first):
+    seen = []
+
+    def app(is_new):
+        ff = FlowFabric()
+
+        @ff.handler(name="order")
+        async def order(task: Task) -> None:
+            packed = []
+
+            async def pack(number):
+                await ADDITIONS[first](task)
+                await task.sleep(3 - number)
+                packed.append(await task.step("pack", int, number))
+
+            async with asyncio.TaskGroup() as group:
+                group.create_task(task.wait_for_signal("coupon"))
+                await task.step("begin", str)
+                if is_new:
+                    await task.sleep(20, name="added")
+                await task.step("prepare", str)
+                await task.gather(pack(0), pack(1))
+                seen.append(packed)
+                await task.sleep(100)
+
+        return ff
+
+    async with simulate(old := app(False), strict=False) as sim:
+        run = await old.submit("order")
+        await sim.advance(10)
+        await run.signal("coupon")
+        await sim.deploy(app(True))
+        await sim.advance(200)
+        assert await run.state() == "completed"
+    assert seen[0] == seen[-1] == [1, 0]

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 def deleted_places(splices: Iterable[Splice]) -> dict[str, Place]:
-    """Return the places of the events that were deleted, other than for a retry, by key."""
+    """Return the places of the events that were deleted, other than for a retry, by key.
+
+    If only notes and the like were deleted, return none: their keys shift, so ``additions`` places them.
+    """
     events: list[Event] = []
     originals: dict[str, tuple[Event, str]] = {}
     for splice in splices:
@@ -42,7 +45,8 @@ def deleted_places(splices: Iterable[Splice]) -> dict[str, Place]:
             places[key] = Place(len(places), places[previous].after, event.flags, originals[previous][0])
         else:
             places[key] = Place(len(places), previous, event.flags, None)
-    return {key: place for key, place in places.items() if not place.flags & (Flag.HINT | Flag.SEQUENTIAL)}
+    places = {key: place for key, place in places.items() if not place.flags & (Flag.HINT | Flag.SEQUENTIAL)}
+    return {} if all(place.flags & Flag.OPTIONAL for place in places.values()) else places
 
 
 class Restorations:
@@ -53,8 +57,8 @@ class Restorations:
         self._pending: list[Call] = []
 
     def enter(self, call: Call) -> None:
-        """Register a call if its event was deleted. A note or the like is left to ``additions``."""
-        if call.key in self._order.deleted and call.is_journalled and not call.is_addable:
+        """Register a call if its event was deleted."""
+        if call.key in self._order.deleted and (call.is_journalled or call.is_addable):
             insort(self._pending, call, key=lambda other: self._order.deleted[other.key].rank)
 
     def leave(self, call: Call) -> None:
