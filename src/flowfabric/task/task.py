@@ -166,8 +166,9 @@ class Task(Claimed):
                 … 60 seconds. ``Retry(after=...)`` and a ``Retry-After`` in ``error.response.headers`` take
                 precedence.
             timeout: the time limit of each try, in seconds or as a timedelta. A try that exceeds it fails
-                with ``TimeoutError``. An async function is cancelled. A sync function runs in a thread, and
-                its late result is discarded.
+                with ``TimeoutError``. An async function is cancelled; if it blocks the event loop or catches
+                the cancellation, its own outcome counts, with a warning. A sync function runs in a thread,
+                and its late result is discarded.
             process: whether to run the function in the worker's process pool. The process is killed at the
                 timeout. The function must be importable, and its arguments and result must be picklable.
             deadline: the time limit of all tries and the waits between them, counted from the first try. It

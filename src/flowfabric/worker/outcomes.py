@@ -263,3 +263,13 @@ async def _requested_delay_ms(leased: LeasedEngine, error: BaseException) -> int
         return None
     requested_ms = hint_ms(error, (await leased.report(ServerTimeArgs())).now_ms) or 0
     return requested_ms if requested_ms > retry_delay_ms(policy.backoff, claim.retry_count, 0.0) else None
+
+
+def warn_of_late_stop(lease: Lease) -> None:
+    """Log a warning if a cancelled handler has outlasted its lease, after which a rollback does not wait."""
+    if lease.stop_reason in (Stop.CANCELLED, Stop.ROLLBACK) and lease.may_have_expired():
+        log.warning(
+            "the handler of %s took longer than its lease to stop, so its rollback may have run before its "
+            "last effects. Shorten its clean-up, or raise lease_ttl",
+            lease.claim.execution_id,
+        )

@@ -35,7 +35,16 @@ from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.journals import JournalCopy
 from flowfabric.worker.keys import settle_keys
 from flowfabric.worker.logs import start_capture, stop_capture
-from flowfabric.worker.outcomes import Failed, HandedOver, HeldBack, Outcome, hand_back, outcome_of, report
+from flowfabric.worker.outcomes import (
+    Failed,
+    HandedOver,
+    HeldBack,
+    Outcome,
+    hand_back,
+    outcome_of,
+    report,
+    warn_of_late_stop,
+)
 from flowfabric.worker.rehearsal import rehearse
 from flowfabric.worker.residents import CacheLimits, Resident, may_reside
 
@@ -239,6 +248,7 @@ class Runner:
             await leased.flush_logs()
         if lease.has_compensations and lease.stop_reason is not None:
             current_guard.set(None)
+            warn_of_late_stop(lease)
             stopped = BeginRollbackArgs(execution_id=claim.execution_id, fence=claim.fence)
             # An error from this command can be ignored: either no rollback is pending, or the rollback starts
             # when the lease expires.

@@ -246,9 +246,11 @@ class Tries:
         limit = asyncio.timeout(min(timeout_ms, left_ms) / 1_000)
         if journal.claim.journal_format >= FORMAT_4 or self._deadline_at is not None:
             self._try.timeout = StepTimeout(journal, self._journal_key, self._try.index, limit, due_at)
-        watched = function if invoke is None else functools.partial(self._report_if_late, function, limit)
         try:
             async with limit:
+                if invoke is None:
+                    return await self._report_overrun(function, gate, limit)
+                watched = functools.partial(self._report_if_late, function, limit)
                 return await self._call_function(watched, gate, invoke)
         except TimeoutError as error:
             if not limit.expired():
@@ -270,6 +272,22 @@ class Tries:
             raise
         finally:
             self._try.timeout = None
+
+    async def _report_overrun(self, function: Callable[[], Any], gate: Gate, limit: asyncio.Timeout) -> Any:
+        """Call an async function, and warn if it has an outcome of its own after the time limit."""
+        loop, was_stopped = asyncio.get_running_loop(), False
+        try:
+            return await self._call_function(function, gate, None)
+        except BaseException as error:
+            was_stopped = isinstance(error, TimeoutError) or not isinstance(error, Exception)
+            raise
+        finally:
+            if not was_stopped and (limit.expired() or loop.time() > (limit.when() or math.inf)):
+                log.warning(
+                    "%s ended after its time limit, and its outcome counts. To have it stopped in time, do "
+                    "not block the event loop, and let CancelledError propagate",
+                    self.describe(),
+                )
 
     def _report_if_late(self, function: Callable[[], Any], limit: asyncio.Timeout) -> Any:
         """Call a sync function in its thread, and warn if it runs to its end after the time limit."""
