@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.testing import simulate
-from tests.reruns.test_order_after_edits import (
+from tests.reruns.shops import (
     ADDITIONS,
     SHAPES,
     before_task,
