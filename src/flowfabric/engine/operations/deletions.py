@@ -94,8 +94,11 @@ async def delete_executions(
             )
             for root_id, size in allowed.items()
         ]
-        begun = zip(allowed, await engine.decide(beginnings), strict=True)
-        results |= {execution_id: result for execution_id, result in begun if isinstance(result, Exception)}
+        for root_id, exists in zip(allowed, await engine.decide(beginnings), strict=True):
+            if isinstance(exists, Exception):
+                results[root_id] = exists
+            elif not exists:
+                results[root_id] = errors.ExecutionNotFound(execution_id=root_id)
         if dry_run or not await _finish(engine, list(allowed), envelope):
             for root in await load_all(engine.store, Execution, list(allowed)):
                 if refusal_by_flow := await _kept_by_flow(engine, root, None):
@@ -115,10 +118,7 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
     flow = await load_one(engine.store, Flow, flow_identity(args.flow_id))
     is_expiring = flow is not None and flow.removing_since is not None and not flow.is_deleted
     if flow is None or is_expiring or envelope.namespace not in (None, flow.namespace):
-        await confirm_reads(engine.store, engine.store.place_of(key_for(Flow, flow_identity(args.flow_id))))
-        if (deleted := await _deleted_before(engine, envelope, flow_id=args.flow_id)) is None:
-            raise errors.FlowNotFound(flow_id=args.flow_id)
-        return ExecutionsDeleted(executions=deleted)
+        return await _missing_flow(engine, args.flow_id, envelope)
     count = 0
     keepers: dict[str, Execution] = {}
     async for ids in _member_pages(engine, flow):
@@ -132,7 +132,8 @@ async def delete_flow(engine: Context, args: DeleteFlowArgs, envelope: Envelope)
     beginning = BeginFlowDeletionArgs(
         flow_id=args.flow_id, reason=args.reason, tree_size=count, dry_run=args.dry_run
     )
-    await decide_one(engine, beginning, envelope)
+    if not (await decide_one(engine, beginning, envelope) or flow.is_deleted):
+        return await _missing_flow(engine, args.flow_id, envelope)
     if args.dry_run or not await _finish_flow(engine, flow.identity, envelope):
         async for ids in _member_pages(engine, flow):
             for member in await load_all(engine.store, Execution, ids):
@@ -244,6 +245,14 @@ def _require_erasable_events(engine: Context) -> None:
             "This store has no rewrite_events method, so a deleted run's data would stay in its event log.",
             field="store",
         )
+
+
+async def _missing_flow(engine: Context, flow_id: str, envelope: Envelope) -> ExecutionsDeleted:
+    """Return the result of this request if it has deleted the flow before, or raise ``FlowNotFound``."""
+    await confirm_reads(engine.store, engine.store.place_of(key_for(Flow, flow_identity(flow_id))))
+    if (deleted := await _deleted_before(engine, envelope, flow_id=flow_id)) is None:
+        raise errors.FlowNotFound(flow_id=flow_id)
+    return ExecutionsDeleted(executions=deleted)
 
 
 async def _deleted_before(
