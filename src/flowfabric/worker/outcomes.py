@@ -267,7 +267,7 @@ async def _requested_delay_ms(leased: LeasedEngine, error: BaseException) -> int
 
 def warn_of_late_stop(lease: Lease) -> None:
     """Log a warning if a cancelled handler has outlasted its lease, after which a rollback does not wait."""
-    if lease.stop_reason in (Stop.CANCELLED, Stop.ROLLBACK) and lease.may_have_expired():
+    if lease.was_cancelled and lease.may_have_expired():
         log.warning(
             "the handler of %s took longer than its lease to stop, so its rollback may have run before its "
             "last effects. Shorten its clean-up, or raise lease_ttl",

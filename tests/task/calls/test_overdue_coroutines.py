@@ -58,9 +58,11 @@ async def test_an_outcome_after_the_limit_counts_and_is_reported(
     assert caplog.text.count("after its time limit") == warnings
 
 
-@pytest.mark.parametrize(("lease_ttl", "cleanup_s", "warnings"), [(1, 1, 1), (3, 0, 0)])
+@pytest.mark.parametrize(
+    ("lease_ttl", "cleanup_s", "undo_s", "warnings"), [(1, 1, 0, 1), (1, 2, 0.5, 1), (3, 0, 0, 0)]
+)
 async def test_a_cancelled_step_that_outlasts_its_lease_is_reported(
-    ff, caplog, lease_ttl, cleanup_s, warnings
+    ff, caplog, *, lease_ttl, cleanup_s, undo_s, warnings
 ):
     began = asyncio.Event()
 
@@ -73,7 +75,7 @@ async def test_a_cancelled_step_that_outlasts_its_lease_is_reported(
 
     @ff.handler
     async def handler(task: Task) -> None:
-        await task.on_rollback("undo", str)
+        await task.on_rollback("undo", asyncio.sleep, undo_s)
         await task.step("work", work)
 
     async with ff, ff.worker(lease_ttl_ms=lease_ttl * 1_000):

@@ -121,6 +121,8 @@ class Lease:
     Attributes:
         phase: the stage of the lease's life.
         stop_reason: why the handler was stopped, or None.
+        was_cancelled: whether that reason has ever been ``CANCELLED`` or ``ROLLBACK``. It becomes ``LOST``
+            once a worker has claimed the rollback.
         hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
         if_waived: what an ordinary app would do instead, if only strictness holds the execution back.
         interrupted_at: the value of ``next_tick`` when the handler was first stopped or lost its lease, or 0.
@@ -156,7 +158,7 @@ class Lease:
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
-    is_rehearsal = precedes_retry = False
+    is_rehearsal = precedes_retry = was_cancelled = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
@@ -298,6 +300,7 @@ class Lease:
         if _RANKS[reason] <= _RANKS[self.stop_reason]:
             return
         self.stop_reason, self.interrupted_at = reason, self.interrupted_at or next_tick()
+        self.was_cancelled |= reason in (Stop.CANCELLED, Stop.ROLLBACK)
         if reason is Stop.LOST:
             self._close(Phase.LOST)
         elif reason is Stop.HAND_OVER and self.phase in _OPEN:
