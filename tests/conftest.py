@@ -102,6 +102,12 @@ def tmp_path(tmp_path_factory):
 
 
 @pytest.fixture
+def no_garbage():
+    """For a test that checks the whole log: asyncio logs an earlier test's futures when they are freed."""
+    gc.collect()
+
+
+@pytest.fixture
 def old_sqlite3(monkeypatch):
     """Make the standard library's SQLite report a version that is too old to share a file."""
     monkeypatch.setattr("sqlite3.sqlite_version", "3.40.1")

@@ -42,6 +42,7 @@ async def store(tmp_path: Path) -> AsyncIterator[ValkeyStore]:
     await made.close()
 
 
+@pytest.mark.usefixtures("no_garbage")
 class TestDurability:
     @pytest.mark.server
     @pytest.mark.parametrize(
@@ -229,6 +230,7 @@ class TestRefusals:
         await allowed.close()
 
 
+@pytest.mark.usefixtures("no_garbage")
 class TestWarnings:
     @pytest.mark.parametrize(
         ("settings", "version", "words"),
