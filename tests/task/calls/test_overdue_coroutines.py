@@ -19,6 +19,11 @@ async def blocks():
     time.sleep(0.1)  # noqa: ASYNC251 - the mistake under test
 
 
+async def times_out_itself():
+    await blocks()
+    raise TimeoutError
+
+
 async def returns():
     with suppress(asyncio.CancelledError):
         await hangs()
@@ -32,12 +37,19 @@ async def raises():
 async def is_quick(): ...
 
 
+def makes_coroutine():
+    return returns()
+
+
 @pytest.mark.parametrize(
     ("function", "seconds", "outcome", "warnings"),
     [
         (blocks, 0.05, "returned", 1),
         (returns, 0.05, "returned", 1),
         (raises, 0.05, "ValueError", 1),
+        (times_out_itself, 0.05, "TimeoutError", 1),
+        (makes_coroutine, 1, "returned", 1),
+        (int, 60, "returned", 0),
         (hangs, 0.05, "TimeoutError", 0),
         (is_quick, 60, "returned", 0),
     ],

@@ -246,12 +246,10 @@ class Tries:
         limit = asyncio.timeout(min(timeout_ms, left_ms) / 1_000)
         if journal.claim.journal_format >= FORMAT_4 or self._deadline_at is not None:
             self._try.timeout = StepTimeout(journal, self._journal_key, self._try.index, limit, due_at)
+        watched = function if invoke is None else functools.partial(self._report_if_late, function, limit)
         try:
             async with limit:
-                if invoke is None:
-                    return await self._report_overrun(function, gate, limit)
-                watched = functools.partial(self._report_if_late, function, limit)
-                return await self._call_function(watched, gate, invoke)
+                return await self._report_overrun(self._call_function(watched, gate, invoke), limit)
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -273,13 +271,14 @@ class Tries:
         finally:
             self._try.timeout = None
 
-    async def _report_overrun(self, function: Callable[[], Any], gate: Gate, limit: asyncio.Timeout) -> Any:
-        """Call an async function, and warn if it has an outcome of its own after the time limit."""
+    async def _report_overrun(self, call: Awaitable[Any], limit: asyncio.Timeout) -> Any:
+        """Await a try, and warn if it has an outcome of its own after the time limit."""
         loop, was_stopped = asyncio.get_running_loop(), False
         try:
-            return await self._call_function(function, gate, None)
+            return await call
         except BaseException as error:
-            was_stopped = isinstance(error, TimeoutError) or not isinstance(error, Exception)
+            is_replaced = isinstance(error, TimeoutError) and limit.expired()
+            was_stopped = is_replaced or not isinstance(error, Exception)
             raise
         finally:
             if not was_stopped and (limit.expired() or loop.time() > (limit.when() or math.inf)):
