@@ -68,6 +68,10 @@ async def order(ff, text, **options):
     return run
 
 
+async def crash(*_):
+    raise errors.StoreUnreachable
+
+
 async def traces(sim, marker=MARKER):
     """The records, index rows, events and frames that contain a marker."""
     stored = await dump(sim.engine.store)
@@ -243,9 +247,6 @@ async def test_a_key_that_has_joined_a_run_without_a_policy_is_freed(ff, sim, wa
 @pytest.mark.slow
 @pytest.mark.parametrize("interrupted", ["_free_keys", "_mark_and_finish", "remove_all"])
 async def test_an_interrupted_deletion_is_finished_in_the_background(ff, sim, monkeypatch, interrupted):
-    async def crash(*_):
-        raise errors.StoreUnreachable
-
     run, flow = await order(ff, MARKER), Flow("flow")
     flow.add("part", {"text": MARKER, "depth": 1}, tags={"customer": MARKER})
     flow_id = (await ff.submit_flow(flow)).flow_id
@@ -260,6 +261,18 @@ async def test_an_interrupted_deletion_is_finished_in_the_background(ff, sim, mo
     assert not (await audit(sim.engine)).violations
     await sim.advance(120)
     assert await traces(sim) == []
+
+
+@everywhere
+async def test_a_repeated_request_counts_the_whole_tree_of_an_interrupted_deletion(ff, sim, monkeypatch):
+    run = await ff.submit("part", {"text": "text", "depth": 2})
+    await sim.settle()
+    command = DeleteExecutionArgs(execution_id=run.execution_id)
+    with monkeypatch.context() as patch:
+        patch.setattr(deletions, "remove_all", crash)
+        with pytest.raises(errors.StoreUnreachable):
+            await ff.engine.execute(command, request_id="once")
+    assert (await ff.engine.execute(command, request_id="once")).executions == 3
 
 
 async def test_a_request_whose_reply_was_lost_succeeds_again(ff, sim):

@@ -66,7 +66,8 @@ async def delete_execution(
     [result] = await delete_executions(
         engine, [args.execution_id], args.reason, envelope, dry_run=args.dry_run
     )
-    if isinstance(result, errors.ExecutionNotFound):
+    is_continued = own is not None and own.is_deleted and isinstance(result, int)
+    if is_continued or isinstance(result, errors.ExecutionNotFound):
         await confirm_reads(engine.store, engine.store.place_of(key_for(Execution, args.execution_id)))
         result = await _deleted_before(engine, envelope, execution_id=args.execution_id) or result
     is_merged = own is not None and own.overlap is not None and own.overlap.submissions > 1
