@@ -1,6 +1,7 @@
 """The pytest plugin that divides the suite into ``make test`` and ``make test-rest``.
 
 ``make test`` runs each test's first case without a marker of ``REST``, and all ``essential`` cases.
+``slow`` alone never removes a whole file: its first three tests stay quick.
 A parameter that names a database server implies the marker ``server``, and Hypothesis implies ``exhaustive``.
 A test without a declared need fails if it starts a process, binds a socket or asks for a database server.
 """
@@ -18,11 +19,15 @@ from hypothesis import is_hypothesis_test
 from tests import servers
 
 NEEDS = ("server", "subprocess", "other_backend", "exhaustive")
-REST = (*NEEDS, "library", "realtime", "slow")
+ALWAYS_REST = (*NEEDS, "library", "realtime")
+REST = (*ALWAYS_REST, "slow")
 """The markers are described in ``pyproject.toml``."""
+SLOW_TESTS_KEPT = 3
 NAMES_A_SERVER = re.compile(r"([a-z]+ )?(postgres|valkey|cluster|asyncpg|psycopg)( [a-z]+)*")
 """Matches the name of a store or a driver, such as ``valkey cluster``, and no URL."""
-MODULE_MARKER = re.compile(rf"^pytestmark = (\[[^\]]*)?pytest\.mark\.({'|'.join(REST)})\b", re.MULTILINE)
+MODULE_MARKER = re.compile(
+    rf"^pytestmark = (\[[^\]]*)?pytest\.mark\.({'|'.join(ALWAYS_REST)})\b", re.MULTILINE
+)
 GUARDED = [
     (subprocess.Popen, "__init__", "subprocess"),
     (multiprocessing.process.BaseProcess, "start", "subprocess"),
@@ -35,8 +40,8 @@ GUARDED = [
 """These are replaced while a test without needs runs. An audit hook would slow down every call of ``id``."""
 
 REFUSALS = pytest.StashKey[list]()
-IS_QUICK = pytest.StashKey[bool]()
-FIRST_CASES = pytest.StashKey[dict]()
+CASES_BY_FILE = pytest.StashKey[dict]()
+"""Each file's cases in the order of their definition, from before they are shuffled or deselected."""
 
 
 def pytest_addoption(parser):
@@ -63,19 +68,20 @@ def pytest_itemcollected(item):
         item.add_marker("server")
     if is_hypothesis_test(item.obj):
         item.add_marker("exhaustive")
-    item.stash[IS_QUICK] = _is_quick(item)  # before the order is shuffled
+    item.config.stash.setdefault(CASES_BY_FILE, {}).setdefault(item.path, []).append(item)
 
 
 def pytest_collection_modifyitems(config, items):
     if part := _part(config):
-        items[:] = [item for item in items if item.stash[IS_QUICK] == (part == "quick")]
+        quick = set().union(*map(_quick_cases, config.stash.get(CASES_BY_FILE, {}).values()))
+        items[:] = [item for item in items if (item in quick) == (part == "quick")]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     item.stash[REFUSALS] = refusals = []
     with pytest.MonkeyPatch.context() as patch:
-        if not _has_needs(item):
+        if not _has_marker(item, NEEDS):
             for owner, name, need in GUARDED:
                 patch.setattr(owner, name, _refusing(f"{owner.__name__}.{name}", need, refusals))
         return (yield)
@@ -98,8 +104,8 @@ def _part(config):
     return config.getoption("part") if config.args_source is config.ArgsSource.TESTPATHS else None
 
 
-def _has_needs(item):
-    return any(marker.name in NEEDS for marker in item.iter_markers())
+def _has_marker(item, names):
+    return any(marker.name in names for marker in item.iter_markers())
 
 
 @cache
@@ -108,16 +114,23 @@ def _is_rest_module(path):
     return MODULE_MARKER.search(text) is not None and "mark.essential" not in text
 
 
-def _is_quick(item):
+def _quick_cases(cases):
+    """Return those of one file's cases that ``make test`` runs."""
     # The quick part never sees such a module, so the rest must run all of it, whatever markers hooks add.
-    if _is_rest_module(item.path):
-        return False
-    markers = {marker.name for marker in item.iter_markers()}
-    if "essential" in markers:
-        return True
-    if not markers.isdisjoint(REST):
-        return False
-    return item is item.parent.stash.setdefault(FIRST_CASES, {}).setdefault(item.originalname, item)
+    if _is_rest_module(cases[0].path):
+        return []
+    essential = [case for case in cases if case.get_closest_marker("essential")]
+    return essential + (_first_cases(cases, REST) or _first_cases(cases, ALWAYS_REST)[:SLOW_TESTS_KEPT])
+
+
+def _first_cases(cases, markers):
+    """Return each test's first case that has none of the markers."""
+    first = {}
+    for case in cases:
+        test = case.parent, case.originalname
+        if test not in first and not _has_marker(case, markers):
+            first[test] = case
+    return list(first.values())
 
 
 def _refusing(function, need, refusals):

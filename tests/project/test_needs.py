@@ -53,6 +53,27 @@ def test_module(): pass
 @getattr(pytest.mark, "essential")  # as a hook or a base class adds it, unseen in this file's text
 def test_inherited(): pass
 """
+SLOW_MODULE = """
+import pytest
+
+pytestmark = pytest.mark.slow
+
+@pytest.mark.realtime
+def test_not_only_slow(): pass
+
+@pytest.mark.parametrize("store", ["valkey", "memory", "sqlite"])
+def test_first(store): pass
+
+def test_second(): pass
+def test_third(): pass
+def test_fourth(): pass
+"""
+SLOW_TESTS = """
+import pytest
+
+@pytest.mark.slow
+def test_alone(): pass
+"""
 UNDECLARED = """
 import asyncio, contextlib, multiprocessing, os, socket, subprocess
 from tests.servers import shared
@@ -78,6 +99,10 @@ QUICK = {
     "test_protocol[memory]",
     "TestBase::test_method",
     "TestHeir::test_method",
+    "test_first[memory]",
+    "test_second",
+    "test_third",
+    "test_alone",
 }
 REST = {
     "test_process",
@@ -90,15 +115,21 @@ REST = {
     "test_cost[library]",
     "test_module",
     "test_inherited",
+    "test_not_only_slow",
+    "test_first[valkey]",
+    "test_first[sqlite]",
+    "test_fourth",
 }
 
 
 @pytest.fixture
 def run_pytest(tmp_path):
-    """Return a function that runs pytest on two small files, and returns each test's outcome and message."""
+    """Return a function that runs pytest on small files, and returns each test's outcome and message."""
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests" / "test_declared.py").write_text(DECLARED)
     (tmp_path / "tests" / "test_module.py").write_text(WHOLE_MODULE)
+    (tmp_path / "tests" / "test_slow_module.py").write_text(SLOW_MODULE)
+    (tmp_path / "tests" / "test_slow_tests.py").write_text(SLOW_TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\n")
 
     def run(*arguments):
