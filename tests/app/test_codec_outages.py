@@ -85,6 +85,56 @@ async def until(condition):
 # A slow codec
 
 
+@on("memory", "http")
+@pytest.mark.parametrize("part", ["input", "upstream", "child", "new step", "resuming signal"])
+async def test_a_runs_own_values_outlast_an_outage(sim, ff, bucket, part):
+    once = [LARGE]
+
+    @ff.handler(retries=0)
+    async def main(task: Task, text: str) -> str:
+        if part == "upstream":
+            return (await task.inputs())["first"]
+        if part == "child":
+            return await task.call(ff.handlers["produce"])
+        if part == "new step":
+            return await task.step("once", once.pop)
+        if part == "resuming signal":
+            await task.wait_for_signal("go")
+            return (await task.resume_signals())[0].payload.decode().strip('"')
+        return text
+
+    await begin_outage(ff, bucket)
+    flow = ff.flow("pair")
+    member = flow.add(main, LARGE if part == "input" else "", after=flow.add("produce", name="first"))
+    run = (await ff.submit_flow(flow)).member(member)
+    if await sim.waits(run):
+        await run.signal("go", LARGE)
+    await outlast(sim, ff, bucket, run)
+    assert await run.result() == LARGE
+
+
+@pytest.mark.parametrize("call", ["child", "submission", "submission in a step", "signal"])
+async def test_what_a_run_sends_outlasts_a_failed_write(sim, ff, bucket, call):
+    @ff.handler(retries=0)
+    async def main(task: Task) -> None:
+        other = await ff.submit("echo", "", delay=60)
+        bucket.write_errors.append(ConnectionError("no answer"))
+        if call == "child":
+            await task.call(ff.handlers["echo"], LARGE)
+        elif call == "signal":
+            await other.signal("go", LARGE)
+        elif call == "submission":
+            await ff.submit("echo", LARGE)
+        else:
+            await task.step("submit", submit)
+
+    async def submit() -> None:
+        await ff.submit("echo", LARGE)
+
+    assert (await (await ff.submit(main)).wait()).public_state == "completed"
+    assert bucket.names()
+
+
 async def test_a_stalled_bucket_with_no_thread_left_stops_no_other_run(bucket, monkeypatch):
     monkeypatch.setattr(codecs, "THREADS_MAX", 2)
     ff = FlowFabric("memory://", codec=[Encrypt({"one": bytes(32)}), bucket])
@@ -262,34 +312,6 @@ async def test_a_sync_handlers_step_outlasts_an_outage(sim, ff, bucket, impatien
     assert await run.result() == LARGE
 
 
-@on("memory", "http")
-@pytest.mark.parametrize("part", ["input", "upstream", "child", "new step", "resuming signal"])
-async def test_a_runs_own_values_outlast_an_outage(sim, ff, bucket, part):
-    once = [LARGE]
-
-    @ff.handler(retries=0)
-    async def main(task: Task, text: str) -> str:
-        if part == "upstream":
-            return (await task.inputs())["first"]
-        if part == "child":
-            return await task.call(ff.handlers["produce"])
-        if part == "new step":
-            return await task.step("once", once.pop)
-        if part == "resuming signal":
-            await task.wait_for_signal("go")
-            return (await task.resume_signals())[0].payload.decode().strip('"')
-        return text
-
-    await begin_outage(ff, bucket)
-    flow = ff.flow("pair")
-    member = flow.add(main, LARGE if part == "input" else "", after=flow.add("produce", name="first"))
-    run = (await ff.submit_flow(flow)).member(member)
-    if await sim.waits(run):
-        await run.signal("go", LARGE)
-    await outlast(sim, ff, bucket, run)
-    assert await run.result() == LARGE
-
-
 async def test_a_run_whose_input_was_never_read_is_bound_to_no_version(sim, ff, bucket):
     ff.handler(name="versioned", version=1)(lambda text: 1)
     await begin_outage(ff, bucket)
@@ -346,28 +368,6 @@ async def test_a_rollback_outlasts_an_outage(sim, ff, bucket, part):
     with pytest.raises(RunFailed) as raised:
         await run.result()
     assert (undone, raised.value.details["reason"]) == ([LARGE], "flowfabric.Fatal: undo")
-
-
-@pytest.mark.parametrize("call", ["child", "submission", "submission in a step", "signal"])
-async def test_what_a_run_sends_outlasts_a_failed_write(sim, ff, bucket, call):
-    @ff.handler(retries=0)
-    async def main(task: Task) -> None:
-        other = await ff.submit("echo", "", delay=60)
-        bucket.write_errors.append(ConnectionError("no answer"))
-        if call == "child":
-            await task.call(ff.handlers["echo"], LARGE)
-        elif call == "signal":
-            await other.signal("go", LARGE)
-        elif call == "submission":
-            await ff.submit("echo", LARGE)
-        else:
-            await task.step("submit", submit)
-
-    async def submit() -> None:
-        await ff.submit("echo", LARGE)
-
-    assert (await (await ff.submit(main)).wait()).public_state == "completed"
-    assert bucket.names()
 
 
 @pytest.mark.parametrize("call", ["child", "submission"])

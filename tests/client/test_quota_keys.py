@@ -41,6 +41,33 @@ async def test_the_work_of_a_key_runs_in_the_order_of_its_submission(ff, seen, s
     assert_one_at_a_time_in_order(seen)
 
 
+async def test_a_full_key_delays_no_other_and_is_explained(ff, seen, sim):
+    quota = await ff.create_quota("q", max_requests=2)
+    *_, last = await ff.submit_many("load", ["a0", "a1", "a2"])
+    await ff.submit("load", "a3", quota_key="other")
+    await sim.settle()
+    assert set(seen) == {"a0", "a1", "a3"}
+    explanation = await sim.engine.execute(ExplainExecutionArgs(execution_id=last.execution_id))
+    assert "'a' has used its 2 starts a minute. The next is free in 60 seconds" in explanation.sentence
+    assert [(one.key, one.begun, one.waiting) for one in await quota.busiest_keys()] == [
+        ("a", 2, 1),
+        ("other", 1, 0),
+    ]
+    await sim.advance(600)
+    assert (await last.state(), await quota.busiest_keys()) == ("completed", ())
+
+
+@pytest.mark.parametrize(
+    ("window", "later", "is_found"),
+    [(0, 0, False), (60, 59, True), (60, 60, False), (math.inf, timedelta(days=900), True)],
+)
+async def test_the_window_of_a_key_counts_from_the_end(ff, sim, window, later, is_found):
+    ff.handler(name="nap")(lambda task: task.sleep(600))
+    await (await ff.submit("nap", idempotency_key="k", key_window=window)).result()
+    await sim.advance(later)
+    assert (await ff.submit("nap", idempotency_key="k", key_window=window)).duplicate == is_found
+
+
 async def test_members_of_a_flow_keep_that_order(ff, seen, sim):
     await ff.create_quota("q", max_concurrent=1)
     flow = ff.flow("all")
@@ -68,22 +95,6 @@ async def test_priority_comes_before_submission(ff, seen, sim):
         await sim.settle()
     await sim.advance(120)
     assert seen[::2] == ["a0", "a2", "a1"]
-
-
-async def test_a_full_key_delays_no_other_and_is_explained(ff, seen, sim):
-    quota = await ff.create_quota("q", max_requests=2)
-    *_, last = await ff.submit_many("load", ["a0", "a1", "a2"])
-    await ff.submit("load", "a3", quota_key="other")
-    await sim.settle()
-    assert set(seen) == {"a0", "a1", "a3"}
-    explanation = await sim.engine.execute(ExplainExecutionArgs(execution_id=last.execution_id))
-    assert "'a' has used its 2 starts a minute. The next is free in 60 seconds" in explanation.sentence
-    assert [(one.key, one.begun, one.waiting) for one in await quota.busiest_keys()] == [
-        ("a", 2, 1),
-        ("other", 1, 0),
-    ]
-    await sim.advance(600)
-    assert (await last.state(), await quota.busiest_keys()) == ("completed", ())
 
 
 async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_other(ff, seen, sim):
@@ -147,17 +158,6 @@ async def test_an_option_that_could_have_no_effect_is_refused(ff, sim, options):
 async def test_of_many_submissions_at_once_without_a_window_one_runs(ff, sim):
     runs = await asyncio.gather(*(ff.submit("sync", idempotency_key="k", key_window=0) for _ in range(8)))
     assert len({run.execution_id for run in runs}) == 1
-
-
-@pytest.mark.parametrize(
-    ("window", "later", "is_found"),
-    [(0, 0, False), (60, 59, True), (60, 60, False), (math.inf, timedelta(days=900), True)],
-)
-async def test_the_window_of_a_key_counts_from_the_end(ff, sim, window, later, is_found):
-    ff.handler(name="nap")(lambda task: task.sleep(600))
-    await (await ff.submit("nap", idempotency_key="k", key_window=window)).result()
-    await sim.advance(later)
-    assert (await ff.submit("nap", idempotency_key="k", key_window=window)).duplicate == is_found
 
 
 @pytest.mark.parametrize("key", [None, "a"])

@@ -106,6 +106,15 @@ async def test_a_wrong_token_opens_no_session(client):
     assert (answer.status_code, answer.headers.get("set-cookie")) == (403, None)
 
 
+async def test_a_form_of_another_site_changes_nothing(client, shop):
+    run = await shop.question()
+    del client.headers["Sec-Fetch-Site"]
+    for headers in ({}, {"Sec-Fetch-Site": "same-site"}, {"Origin": "null"}, {"Origin": "http://server:81"}):
+        answer = await client.post(f"{address_of(run)}/cancel", data={"reason": "x"}, headers=headers)
+        assert answer.status_code == 403
+    assert await run.state() == "suspended"
+
+
 async def test_the_cookie_is_guarded_and_opens_nothing_of_the_api(client):
     cookie, *flags = (
         (await sign_in(client, "operator", headers={"Origin": "https://server"}))
@@ -136,15 +145,6 @@ async def test_a_session_holds_on_every_server_that_still_has_its_token(client, 
 async def test_signing_in_leads_only_to_our_own_pages(client):
     for back in ("//other.example/", "https://other.example/ui/", "/ui/../v1/audit", "/ui/\r\nx: y"):
         assert (await sign_in(client, "read", params={"back": back})).headers["location"] == "/ui/"
-
-
-async def test_a_form_of_another_site_changes_nothing(client, shop):
-    run = await shop.question()
-    del client.headers["Sec-Fetch-Site"]
-    for headers in ({}, {"Sec-Fetch-Site": "same-site"}, {"Origin": "null"}, {"Origin": "http://server:81"}):
-        answer = await client.post(f"{address_of(run)}/cancel", data={"reason": "x"}, headers=headers)
-        assert answer.status_code == 403
-    assert await run.state() == "suspended"
 
 
 # Roles and namespaces

@@ -74,36 +74,6 @@ async def shop(ff, simulating):
         assert (await audit(ff.engine)).violations == ()
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("how", ["retry", "replay", "fork"])
-@pytest.mark.parametrize("group", ["race", "quorum"])
-@pytest.mark.parametrize("call", ["submit", "call", "map"])
-async def test_a_losing_branch_does_not_start_its_child_again(shop, how, group, call):
-    async def slowly(task):
-        await task.sleep(5 * HOUR)
-        shop.did.append("late")
-
-    mail = shop.number(slowly)
-
-    async def ask(task):
-        if call == "submit":
-            return await (await task.submit("part", mail)).result()
-        return await (task.call("part", mail) if call == "call" else task.map("part", [mail, mail]))
-
-    async def body(task):
-        branches = ask(task), task.sleep(1)
-        await (task.race(*branches) if group == "race" else task.quorum(1, branches))
-        await task.step("note", int)
-        if how == "retry" and task.attempt == 0:
-            shop.is_down = False
-            raise ConnectionError
-        await shop.flaky(task)
-
-    run = await shop.start(body, 9 * HOUR)
-    run = run if how == "retry" else await shop.again(run, how)
-    assert (await run.state(), shop.did) == ("completed", ["ship"])
-
-
 @pytest.mark.parametrize("how", ["replay", "anew"])
 @pytest.mark.parametrize("is_at_once", [False, True])
 async def test_a_replay_continues_the_children_whose_submission_it_skips(shop, how, is_at_once):
@@ -138,6 +108,67 @@ async def test_a_replay_continues_the_children_whose_submission_it_skips(shop, h
     assert await run.state() == "completed"
     assert sorted(set(shop.did) - {"ship"}) == sorted(mails)
     assert len(shop.did) == len(set(shop.did))
+
+
+@pytest.mark.parametrize("how", ["replay", "fork"])
+@pytest.mark.parametrize("is_read", [False, True])
+async def test_a_child_that_a_client_has_cancelled_stays_cancelled(shop, how, is_read):
+    fee = shop.mail("fee")
+
+    async def body(task):
+        child = await task.submit("part", fee, delay=5 * HOUR)
+        await task.sleep(2 * HOUR)
+        if is_read:
+            with suppress(RunCancelled):
+                await child.result()
+        await task.step("note", int)
+        await shop.flaky(task)
+        await task.sleep(HOUR)
+
+    run = await shop.start(body)
+    await (await shop.child()).cancel("waived")
+    await run.wait()
+    run = await shop.again(run, how)
+    assert (await run.state(), shop.did) == ("completed", ["ship"])
+
+
+@pytest.mark.parametrize("count", [1, 40])
+async def test_a_fork_gets_the_unread_signals_and_the_original_keeps_them(shop, count):
+    run = await failed_with_unread_signals(shop, count)
+    for how in ("fork", "replay"):
+        repeated = await shop.again(run, how)
+        await repeated.signal("paid", count)
+        assert await repeated.result(timeout=HOUR) == list(range(count + 1))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("how", ["retry", "replay", "fork"])
+@pytest.mark.parametrize("group", ["race", "quorum"])
+@pytest.mark.parametrize("call", ["submit", "call", "map"])
+async def test_a_losing_branch_does_not_start_its_child_again(shop, how, group, call):
+    async def slowly(task):
+        await task.sleep(5 * HOUR)
+        shop.did.append("late")
+
+    mail = shop.number(slowly)
+
+    async def ask(task):
+        if call == "submit":
+            return await (await task.submit("part", mail)).result()
+        return await (task.call("part", mail) if call == "call" else task.map("part", [mail, mail]))
+
+    async def body(task):
+        branches = ask(task), task.sleep(1)
+        await (task.race(*branches) if group == "race" else task.quorum(1, branches))
+        await task.step("note", int)
+        if how == "retry" and task.attempt == 0:
+            shop.is_down = False
+            raise ConnectionError
+        await shop.flaky(task)
+
+    run = await shop.start(body, 9 * HOUR)
+    run = run if how == "retry" else await shop.again(run, how)
+    assert (await run.state(), shop.did) == ("completed", ["ship"])
 
 
 async def test_a_replay_continues_what_a_completed_member_of_a_failed_map_has_submitted(shop):
@@ -296,28 +327,6 @@ async def test_a_replay_continues_a_child_for_which_the_parent_has_stopped_waiti
     assert shop.did == ["ship", "mail"]
 
 
-@pytest.mark.parametrize("how", ["replay", "fork"])
-@pytest.mark.parametrize("is_read", [False, True])
-async def test_a_child_that_a_client_has_cancelled_stays_cancelled(shop, how, is_read):
-    fee = shop.mail("fee")
-
-    async def body(task):
-        child = await task.submit("part", fee, delay=5 * HOUR)
-        await task.sleep(2 * HOUR)
-        if is_read:
-            with suppress(RunCancelled):
-                await child.result()
-        await task.step("note", int)
-        await shop.flaky(task)
-        await task.sleep(HOUR)
-
-    run = await shop.start(body)
-    await (await shop.child()).cancel("waived")
-    await run.wait()
-    run = await shop.again(run, how)
-    assert (await run.state(), shop.did) == ("completed", ["ship"])
-
-
 @pytest.mark.parametrize("case", ["call", "result", "cancelled too"])
 async def test_a_cancelled_child_runs_again_if_its_parent_needs_it_or_was_cancelled_too(shop, case):
     fee = shop.mail("fee")
@@ -454,15 +463,6 @@ async def failed_with_unread_signals(shop, count):
     await run.signal("go")
     await run.wait()
     return run
-
-
-@pytest.mark.parametrize("count", [1, 40])
-async def test_a_fork_gets_the_unread_signals_and_the_original_keeps_them(shop, count):
-    run = await failed_with_unread_signals(shop, count)
-    for how in ("fork", "replay"):
-        repeated = await shop.again(run, how)
-        await repeated.signal("paid", count)
-        assert await repeated.result(timeout=HOUR) == list(range(count + 1))
 
 
 async def test_a_fork_is_refused_if_the_unread_signals_cannot_be_copied(shop, monkeypatch):

@@ -195,6 +195,47 @@ async def test_a_block_around_steps_counts_once_and_stops_no_later_run(ff, sim, 
     assert (sum(paid), await counted(budget), cost.tree) == (60, (60, 0), {"tokens": 60})
 
 
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("action", ["deny", "pause", "cancel"])
+async def test_a_spent_budget_stops_steps_and_no_notification(ff, sim, paid, action, is_in_step):
+    async def ask(task):
+        options = {"remind_every": 2 * DAY, "escalate_after": DAY, "escalate_to": ["boss"]}
+        await task.wait_for_approval(of=["ada"], notify=lambda one: mails.append(one.person), **options)
+
+    async def later(task):
+        await task.sleep(HOUR)
+        await task.step("ask", paid.pay, 1)
+
+    async def body(task):
+        await task.report_usage(tokens=100)
+        await task.gather(task.step("approve", ask, task) if is_in_step else ask(task), later(task))
+
+    mails, budget = [], await team(ff, on_hard_limit=action)
+    run = await start(ff, body)
+    await sim.advance(2 * DAY + HOUR)
+    assert (mails, paid) == (["ada", "boss", "ada", "boss"], [])
+    await budget.reset()
+    await sim.settle()
+    assert paid == [1]
+    await run.approve(by="boss")
+    await run.result()
+
+
+@pytest.mark.parametrize(("step", "more"), [("draft", 60), ("review", 40), ("save", 0), ("send", 0)])
+async def test_a_fork_counts_only_its_own_payments(ff, sim, paid, step, more):
+    async def body(task):
+        async with task.reserve(tokens=100) as spent:
+            spent.settle(tokens=(first := await task.step("draft", paid.pay, 20)))
+            spent.settle(tokens=first + await task.step("review", paid.pay, 40))
+            await task.step("save", int)
+        await task.step("send", int)
+
+    budget, run = await team(ff, 1_000), await start(ff, body)
+    await run.result()
+    await (await run.fork(step)).result()
+    assert (sum(paid), await counted(budget)) == (60 + more, (60 + more, 0))
+
+
 @everywhere
 async def test_a_reservation_is_held_while_its_block_waits(ff, sim, paid):
     budget, run = await team(ff), await start(ff, waits_inside, paid, sim)
@@ -276,21 +317,6 @@ async def test_a_step_that_a_stopping_worker_cuts_off_counts_as_reserved(ff, sim
     await sim._start_worker()
     await run.result()
     assert (paid, await counted(budget)) == ([60, 60], (160, 0))
-
-
-@pytest.mark.parametrize(("step", "more"), [("draft", 60), ("review", 40), ("save", 0), ("send", 0)])
-async def test_a_fork_counts_only_its_own_payments(ff, sim, paid, step, more):
-    async def body(task):
-        async with task.reserve(tokens=100) as spent:
-            spent.settle(tokens=(first := await task.step("draft", paid.pay, 20)))
-            spent.settle(tokens=first + await task.step("review", paid.pay, 40))
-            await task.step("save", int)
-        await task.step("send", int)
-
-    budget, run = await team(ff, 1_000), await start(ff, body)
-    await run.result()
-    await (await run.fork(step)).result()
-    assert (sum(paid), await counted(budget)) == (60 + more, (60 + more, 0))
 
 
 async def test_a_block_that_a_deployment_puts_around_a_recorded_step_counts_nothing(ff, sim, paid):
@@ -476,32 +502,6 @@ async def test_a_block_does_not_wait_for_the_block_around_it(ff, sim, paid):
 
     await team(ff, on_hard_limit="cancel")
     assert ((await (await start(ff, body)).wait()).public_state, paid) == ("cancelled", [])
-
-
-@pytest.mark.parametrize("is_in_step", [False, True])
-@pytest.mark.parametrize("action", ["deny", "pause", "cancel"])
-async def test_a_spent_budget_stops_steps_and_no_notification(ff, sim, paid, action, is_in_step):
-    async def ask(task):
-        options = {"remind_every": 2 * DAY, "escalate_after": DAY, "escalate_to": ["boss"]}
-        await task.wait_for_approval(of=["ada"], notify=lambda one: mails.append(one.person), **options)
-
-    async def later(task):
-        await task.sleep(HOUR)
-        await task.step("ask", paid.pay, 1)
-
-    async def body(task):
-        await task.report_usage(tokens=100)
-        await task.gather(task.step("approve", ask, task) if is_in_step else ask(task), later(task))
-
-    mails, budget = [], await team(ff, on_hard_limit=action)
-    run = await start(ff, body)
-    await sim.advance(2 * DAY + HOUR)
-    assert (mails, paid) == (["ada", "boss", "ada", "boss"], [])
-    await budget.reset()
-    await sim.settle()
-    assert paid == [1]
-    await run.approve(by="boss")
-    await run.result()
 
 
 async def test_the_step_that_pauses_a_run_does_not_keep_its_question_from_being_asked(ff, sim, paid):

@@ -68,23 +68,6 @@ async def test_a_caller_gets_the_first_answer_or_learns_that_none_comes(ff, sim)
     assert not await sim.engine.store.list_keys("reply/")
 
 
-def test_the_sync_api_has_the_same_calls():
-    ff = sync.FlowFabric("memory://")
-    ff.handler(cart_in_thread)
-
-    @ff.handler
-    def customer(task: SyncTask):
-        child = task.submit("cart_in_thread")
-        return child.ask("add"), child.wait_for_note("size")
-
-    with simulate(ff):
-        run = ff.submit("cart_in_thread")
-        assert (run.ask("add", reply_type=Cart), run.wait_for_note("size")) == (Cart(["lamp"]), 1)
-        with pytest.raises(RequestDeclined, match="closed"):
-            run.ask("add")
-        assert ff.submit(customer).result() == [{"items": ["lamp"]}, 1]
-
-
 async def test_asking_again_finds_the_reply_and_a_plain_signal_gets_none(ff, sim):
     run = await ff.submit("cart", delay=60)
     await asked_in_vain(run, "add", "lamp", idempotency_key="1")
@@ -94,19 +77,6 @@ async def test_asking_again_finds_the_reply_and_a_plain_signal_gets_none(ff, sim
     assert await run.ask("add", "lamp", idempotency_key="1", timeout=0) == {"items": ["lamp"]}
     journal = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
     assert [entry.role for entry in journal.entries].count("reply") == 1
-
-
-async def test_an_early_request_with_a_wrong_payload_is_declined(ff, sim):
-    with pytest.raises(RequestDeclined, match="payload is invalid"):
-        await (await ff.submit("cart", delay=60)).ask("add", 3)
-
-
-async def test_a_replay_with_the_journal_can_still_answer(ff, sim):
-    run = await ff.submit("cart", delay=60)
-    await asked_in_vain(run, "add", "lamp", idempotency_key="1")
-    await run.cancel()
-    await run.replay(keep_journal=True)
-    assert await run.ask("add", "lamp", idempotency_key="1") == {"items": ["lamp"]}
 
 
 @everywhere
@@ -130,6 +100,36 @@ async def test_a_reply_or_a_note_wakes_only_the_handler_that_waits_for_it(ff, si
         assert sorted(did) == sorted(2 * [*"abc", "watcher"])
         assert (sim.now - START).seconds == 60
         assert not (await audit(sim.engine)).violations
+
+
+def test_the_sync_api_has_the_same_calls():
+    ff = sync.FlowFabric("memory://")
+    ff.handler(cart_in_thread)
+
+    @ff.handler
+    def customer(task: SyncTask):
+        child = task.submit("cart_in_thread")
+        return child.ask("add"), child.wait_for_note("size")
+
+    with simulate(ff):
+        run = ff.submit("cart_in_thread")
+        assert (run.ask("add", reply_type=Cart), run.wait_for_note("size")) == (Cart(["lamp"]), 1)
+        with pytest.raises(RequestDeclined, match="closed"):
+            run.ask("add")
+        assert ff.submit(customer).result() == [{"items": ["lamp"]}, 1]
+
+
+async def test_an_early_request_with_a_wrong_payload_is_declined(ff, sim):
+    with pytest.raises(RequestDeclined, match="payload is invalid"):
+        await (await ff.submit("cart", delay=60)).ask("add", 3)
+
+
+async def test_a_replay_with_the_journal_can_still_answer(ff, sim):
+    run = await ff.submit("cart", delay=60)
+    await asked_in_vain(run, "add", "lamp", idempotency_key="1")
+    await run.cancel()
+    await run.replay(keep_journal=True)
+    assert await run.ask("add", "lamp", idempotency_key="1") == {"items": ["lamp"]}
 
 
 async def test_a_handlers_timeout_and_refusal_are_the_same_in_reruns(ff, sim):

@@ -69,6 +69,44 @@ async def test_signals_notes_frames_and_the_key_outlast_the_rounds(ff, sim):
     assert [frame.payload async for frame in run.stream()] == [b"0", b"1", b"2"]
 
 
+def test_each_round_has_its_own_step_keys_retries_and_compensations():
+    ff, keys, ended = sync.FlowFabric("memory://", strict=True), [], []
+
+    @ff.handler(retries=1)
+    def job(task: SyncTask, number: int):
+        task.on_rollback("undo", ended.append, f"undo {number}")
+        task.on_end("end", lambda: ended.append(task.ending.state))
+        task.step("work", lambda: fail_once(keys, task.step_key))
+        if number == 2:
+            raise Fatal("enough")
+        return task.restart(number + 1)
+
+    with simulate(ff), pytest.raises(RunFailed, match="enough"):
+        ff.submit(job, 0).result()
+    assert (len(keys), ended) == (3, ["completed", "completed", "failed", "undo 2"])
+
+
+@everywhere
+@pytest.mark.parametrize("states", [[1, 2, 3], [1, None, 3], [1, 1, "fail"], [1, None, "fail"], [1, 2, None]])
+async def test_a_round_stores_its_state_and_keeps_the_lock(ff, sim, states):
+    seen = []
+
+    @ff.handler(lock="door")
+    async def job(task: Task, states: list):
+        await task.step("see", seen.append, await task.state())
+        await task.set_state(states[0])
+        await task.sleep(5)
+        if states[0] == "fail":
+            raise Fatal("broken")
+        return await task.restart(states[1:]) if states[1:] else None
+
+    for run in [await ff.submit(job, one) for one in ([0], states, [None])]:
+        await run.wait()
+    await sim.advance(60)
+    assert seen == [None, 0, *states[:2], states[1 if "fail" in states else 2]]
+    assert not await sim.engine.store.list_keys("lock_state/")
+
+
 async def test_a_reply_is_kept_for_one_further_round_and_its_key_for_another_day(ff, sim):
     run = await ff.submit("chat", [])
     for _ in range(2):
@@ -91,23 +129,6 @@ async def test_a_later_round_answers_a_request_from_its_input(ff, sim):
     assert await (await ff.submit(desk.bind(3))).ask("say", "late") == "late"
 
 
-def test_each_round_has_its_own_step_keys_retries_and_compensations():
-    ff, keys, ended = sync.FlowFabric("memory://", strict=True), [], []
-
-    @ff.handler(retries=1)
-    def job(task: SyncTask, number: int):
-        task.on_rollback("undo", ended.append, f"undo {number}")
-        task.on_end("end", lambda: ended.append(task.ending.state))
-        task.step("work", lambda: fail_once(keys, task.step_key))
-        if number == 2:
-            raise Fatal("enough")
-        return task.restart(number + 1)
-
-    with simulate(ff), pytest.raises(RunFailed, match="enough"):
-        ff.submit(job, 0).result()
-    assert (len(keys), ended) == (3, ["completed", "completed", "failed", "undo 2"])
-
-
 async def test_no_crash_changes_the_rounds(ff):
     @ff.handler(lock="sum")
     async def job(task: Task, left: int):
@@ -117,27 +138,6 @@ async def test_no_crash_changes_the_rounds(ff):
         return await task.restart(left - 1) if left else total
 
     assert {crash.result async for crash in crash_at_each_step(ff, job, 2)} == {3}
-
-
-@everywhere
-@pytest.mark.parametrize("states", [[1, 2, 3], [1, None, 3], [1, 1, "fail"], [1, None, "fail"], [1, 2, None]])
-async def test_a_round_stores_its_state_and_keeps_the_lock(ff, sim, states):
-    seen = []
-
-    @ff.handler(lock="door")
-    async def job(task: Task, states: list):
-        await task.step("see", seen.append, await task.state())
-        await task.set_state(states[0])
-        await task.sleep(5)
-        if states[0] == "fail":
-            raise Fatal("broken")
-        return await task.restart(states[1:]) if states[1:] else None
-
-    for run in [await ff.submit(job, one) for one in ([0], states, [None])]:
-        await run.wait()
-    await sim.advance(60)
-    assert seen == [None, 0, *states[:2], states[1 if "fail" in states else 2]]
-    assert not await sim.engine.store.list_keys("lock_state/")
 
 
 @pytest.mark.parametrize("act", ["cancel", "cancel at once", "deadline", "pause"])

@@ -33,6 +33,38 @@ async def journal_of(sim, run):
     return (await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id, with_order=True))).entries
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("level", ["step", "handler"])
+@pytest.mark.parametrize(
+    ("error", "options", "calls"),
+    [
+        (ConnectionError(), {"retry_on": [ConnectionError], "give_up_on": [OSError]}, 1),
+        (ConnectionError(), {"retry_on": [OSError]}, 4),
+        (ConnectionError(), {"retry_on": ["OSError"], "retries": 1}, 2),
+        (ValueError(), {"retry_on": [OSError]}, 1),
+        (TimeoutError(), {"retry_on": ["timeout"]}, 1),
+        (Retry(category="busy"), {"retry_on": ["busy"]}, 4),
+        (Retry(), {"retry_on": ["busy"]}, 1),
+        (Retry(category="busy"), {"retries": 2, "give_up_on": ["busy"]}, 1),
+        (ValueError(), {"retries": 2, "give_up_on": [OSError]}, 3),
+        (ValueError(), {"give_up_on": [OSError]}, 1),
+        (ExceptionGroup("", [OSError(), KeyError()]), {"retry_on": [OSError]}, 4),
+        (ExceptionGroup("", [OSError(), KeyError()]), {"retries": 2, "give_up_on": ["LookupError"]}, 1),
+    ],
+)
+async def test_a_step_and_a_handler_retry_the_same_errors(ff, sim, did, *, level, error, options, calls):
+    def call():
+        did.append(1)
+        raise error
+
+    @ff.handler(**options if level == "handler" else {})
+    async def job(task: Task):
+        await task.with_options(**options if level == "step" else {}).step("call", call)
+
+    await (await ff.submit(job)).wait()
+    assert len(did) == calls
+
+
 @everywhere
 @pytest.mark.parametrize("kind", ["in_loop", "in_thread"])
 async def test_the_deadline_covers_all_tries_and_survives_a_crash(ff, sim, did, unreachable, kind):
@@ -57,6 +89,18 @@ async def test_the_deadline_covers_all_tries_and_survives_a_crash(ff, sim, did, 
     await sim.advance(2_000)
     await sim.crash()
     assert (await run.result(), did, minutes(sim)) == ("ConnectionError(3)", [1, 2, 3], 60)
+
+
+@pytest.mark.subprocess
+@pytest.mark.parametrize(
+    ("function", "process"), [(asyncio.sleep, False), (time.sleep, False), (time.sleep, True)]
+)
+async def test_the_deadline_stops_a_running_try(ff, sim, function, process):
+    @ff.handler
+    async def job(task: Task):
+        await task.with_options(retries=math.inf, deadline=0.1, process=process).step("hang", function, 1)
+
+    assert "deadline of 0.1 s" in (await (await ff.submit(job)).wait()).failure_reason
 
 
 async def test_the_deadline_counts_from_a_first_try_that_has_crashed(ff, sim, did):
@@ -85,18 +129,6 @@ async def test_each_attempt_has_the_whole_deadline(ff, sim, did, unreachable):
     assert minutes(sim) == 20
 
 
-@pytest.mark.subprocess
-@pytest.mark.parametrize(
-    ("function", "process"), [(asyncio.sleep, False), (time.sleep, False), (time.sleep, True)]
-)
-async def test_the_deadline_stops_a_running_try(ff, sim, function, process):
-    @ff.handler
-    async def job(task: Task):
-        await task.with_options(retries=math.inf, deadline=0.1, process=process).step("hang", function, 1)
-
-    assert "deadline of 0.1 s" in (await (await ff.submit(job)).wait()).failure_reason
-
-
 @pytest.mark.parametrize(
     "options", [{}, {"timeout": 400, "retries": 5}, {"timeout": 400, "retries": 5, "backoff": 900}]
 )
@@ -118,37 +150,6 @@ async def test_the_deadline_cancels_the_child_that_a_try_waits_for(ff, sim, opti
     assert "deadline" in await (await ff.submit(job)).result()
     await sim.settle()
     assert (minutes(sim), await ff.runs(state="open").count()) == (10, 0)
-
-
-@pytest.mark.parametrize("level", ["step", "handler"])
-@pytest.mark.parametrize(
-    ("error", "options", "calls"),
-    [
-        (ConnectionError(), {"retry_on": [OSError]}, 4),
-        (ConnectionError(), {"retry_on": ["OSError"], "retries": 1}, 2),
-        (ValueError(), {"retry_on": [OSError]}, 1),
-        (TimeoutError(), {"retry_on": ["timeout"]}, 1),
-        (Retry(category="busy"), {"retry_on": ["busy"]}, 4),
-        (Retry(), {"retry_on": ["busy"]}, 1),
-        (ConnectionError(), {"retry_on": [ConnectionError], "give_up_on": [OSError]}, 1),
-        (Retry(category="busy"), {"retries": 2, "give_up_on": ["busy"]}, 1),
-        (ValueError(), {"retries": 2, "give_up_on": [OSError]}, 3),
-        (ValueError(), {"give_up_on": [OSError]}, 1),
-        (ExceptionGroup("", [OSError(), KeyError()]), {"retry_on": [OSError]}, 4),
-        (ExceptionGroup("", [OSError(), KeyError()]), {"retries": 2, "give_up_on": ["LookupError"]}, 1),
-    ],
-)
-async def test_a_step_and_a_handler_retry_the_same_errors(ff, sim, did, *, level, error, options, calls):
-    def call():
-        did.append(1)
-        raise error
-
-    @ff.handler(**options if level == "handler" else {})
-    async def job(task: Task):
-        await task.with_options(**options if level == "step" else {}).step("call", call)
-
-    await (await ff.submit(job)).wait()
-    assert len(did) == calls
 
 
 @pytest.mark.parametrize(("option", "calls"), [("retry_on", 2), ("give_up_on", 1)])
