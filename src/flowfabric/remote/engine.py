@@ -8,16 +8,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
-from flowfabric.contracts.events import TailEventsArgs
-from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.engine.event_loop import BaseEngine, OwnerLoop
 from flowfabric.engine.layers import BatchOptions, CallOptions
+from flowfabric.engine.long_polls import LONG_POLLS
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.operations.events import Subscribing
 from flowfabric.remote.changes import ChangePolls
@@ -35,9 +33,6 @@ if TYPE_CHECKING:
     from flowfabric.remote.commands import RequestTracing
 
 R = TypeVar("R")
-
-LONG_POLLS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
-"""The commands that the server may hold open as long polls."""
 
 
 class CoreHandler:

@@ -18,17 +18,15 @@ import flowfabric.contracts
 from flowfabric import errors
 from flowfabric.client.runs import SAFETY_POLL_MS
 from flowfabric.contracts.base import Command
-from flowfabric.contracts.events import TailEventsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs
-from flowfabric.contracts.flows import CancelFlowArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.leases import ClaimBatchArgs, ClaimBatchResult
 from flowfabric.contracts.limits import NAME_CHARS_MAX, SUBMIT_BYTES_MAX
 from flowfabric.contracts.packed import JSON, MSGPACK, pack
-from flowfabric.contracts.streams import TailFramesArgs
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.shared.fencing import is_leased
 from flowfabric.engine.layers import operation_name
+from flowfabric.engine.long_polls import LONG_POLLS
 from flowfabric.server.auth import Role
 from flowfabric.server.live.changes import ChangeSource
 from flowfabric.server.live.response import EVENT_STREAM
@@ -49,8 +47,6 @@ R = TypeVar("R")
 COMMANDS_MAX: Final = 256
 COMMAND_BODY_BYTES: Final = 2 * SUBMIT_BYTES_MAX
 """The size limit of a body, which leaves room for the largest flow's inputs in base64 and for its options."""
-BLOCKING_COMMANDS: Final = (TailFramesArgs, TailEventsArgs, CancelFlowArgs)
-"""Commands that can block, and are therefore interrupted at shutdown."""
 WAIT_MS_MAX: Final = 30_000
 
 
@@ -231,7 +227,7 @@ async def _await_outcome(request: ApiRequest, work: Coroutine[Any, Any, R], comm
     A server shutdown interrupts the work if any of the commands can block. Otherwise the work is allowed to
     finish.
     """
-    if any(isinstance(command, BLOCKING_COMMANDS) for command in commands):
+    if any(isinstance(command, LONG_POLLS) for command in commands):
         return await request.wait_for(work)
     return await work
 
