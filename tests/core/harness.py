@@ -95,7 +95,7 @@ class Rulebook:
             actor=actor,
             random=random,
         )
-        work, outcome = self._decide(command, envelope)
+        work, outcome = self.decide(command, envelope)
         self._apply(work)
         return outcome
 
@@ -271,7 +271,8 @@ class Rulebook:
         data = self.data.get(key)
         return None if data is None else decode_record(key, data)
 
-    def _decide(self, command: Command[R], envelope: Envelope) -> tuple[Work, R]:
+    def decide(self, command: Command[R], envelope: Envelope) -> tuple[Work, R]:
+        """Run a rule without keeping or checking its changes."""
         rule = RULES[type(command)]
         working_set = WorkingSet()
         working_set.put_loaded(self.now, ())
