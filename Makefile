@@ -43,19 +43,19 @@ test-all: $(READY) ## run the tests of make test and make test-rest
 	@$(PYTEST) $(ARGS)
 
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
-	@$(PY) -m pytest tests/browser $(ARGS)
+	@$(PY) -m pytest tests/system/browser $(ARGS)
 
 test-rest: $(READY) ## run the tests that make test leaves out: servers, subprocesses, slow tests and further cases
 	@$(PYTEST) --part rest $(ARGS)
 
 test-failover: $(READY) ## test workers while standbys are promoted, Sentinels fail over and servers refuse them
-	@$(PYTEST) tests/failover tests/hosted --ignore tests/hosted/test_pgbouncer.py $(ARGS)
+	@$(PYTEST) tests/campaigns/failover tests/system/hosted --ignore tests/system/hosted/test_pgbouncer.py $(ARGS)
 
 test-pgbouncer: $(READY) ## test PostgreSQL behind PgBouncer (on the path or in /usr/sbin)
-	@$(PY) -m pytest tests/hosted/test_pgbouncer.py $(ARGS)
+	@$(PY) -m pytest tests/system/hosted/test_pgbouncer.py $(ARGS)
 
 test-typescript: $(READY) ## generate, type-check and run the TypeScript client; needs npm and its registry
-	@$(PY) -m pytest tests/examples/typescript_client.py $(ARGS)
+	@$(PY) -m pytest tests/project/examples/typescript_client.py $(ARGS)
 
 test-versions: $(READY) ## test the oldest and newest Python, servers and libraries; ARGS="--help" says what it needs
 	@$(TRY_UV)
@@ -81,40 +81,40 @@ peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer,
 	@$(PY) -m bench.peers $(ARGS)
 
 model: $(READY) ## compare the stores with the model for 50,000 random steps each
-	@$(PY) -m tests.model $(ARGS)
+	@$(PY) -m tests.campaigns.model $(ARGS)
 
 faults: $(READY) ## lose every call of every scenario on every store
-	@ALL_LOST_CALLS=1 $(PYTEST) tests/engine/test_lost_calls*.py $(ARGS)
+	@ALL_LOST_CALLS=1 $(PYTEST) tests/campaigns/lost_calls $(ARGS)
 
 handlers: $(READY) ## run 1,000 generated handlers again, and compare what each run sees
-	@$(PY) -m tests.generated $(ARGS)
+	@$(PY) -m tests.campaigns.reruns $(ARGS)
 
 doors: $(READY) ## submit, correct, fork and merge 1,000 runs with random options, through every interface
-	@$(PY) -m tests.doors $(ARGS)
+	@$(PY) -m tests.campaigns.submissions $(ARGS)
 
 histories: $(READY) ## simulate 300 random histories of corrections, forks, deletions and retention
-	@$(PY) -m tests.histories $(ARGS)
+	@$(PY) -m tests.campaigns.histories $(ARGS)
 
 outages: $(READY) ## compare schedules with a model through 144 random series of outages and clock jumps
-	@$(PY) -m tests.schedules $(ARGS)
+	@$(PY) -m tests.campaigns.schedules $(ARGS)
 
 pairs: $(READY) ## cross every handler feature with retry, crash, cancel and the rest, on every store
-	@$(PY) -m tests.pairs $(ARGS)
+	@$(PY) -m tests.campaigns.feature_pairs $(ARGS)
 
 overtaking: $(READY) ## let another process commit between the store calls of random commands
-	@$(PY) -m tests.distance $(ARGS)
+	@$(PY) -m tests.campaigns.interleavings $(ARGS)
 
 races: $(READY) ## let processes contend in 10,000 rounds on each store
-	@$(PY) -m tests.races $(ARGS)
+	@$(PY) -m tests.campaigns.races $(ARGS)
 
 failovers: $(READY) ## kill, replace and overtake the primaries of a cluster under load, 20 times each
-	@$(PY) -m tests.failover $(ARGS)
+	@$(PY) -m tests.campaigns.failover $(ARGS)
 
 soak: $(READY) ## run every feature for ten minutes on each store while processes and connections fail
-	@$(PY) -m tests.soak $(ARGS)
+	@$(PY) -m tests.campaigns.soak $(ARGS)
 
 fuzz: $(READY) ## send a server 20,000 requests that it should mostly refuse
-	@$(PY) -m tests.fuzz $(ARGS)
+	@$(PY) -m tests.campaigns.fuzz $(ARGS)
 
 lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows, and test with them
 	@$(TRY_UV)

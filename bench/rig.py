@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from bench.scene import accepts, descendants, fresh_postgres, fresh_sqlite, fresh_valkey, processor_s
 from bench.systems.marks import Mark, Marks
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[1]
 PEERS_PYTHON = ROOT / ".bench-venv/bin/python"

@@ -20,7 +20,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.stores.base import Commit, Conflict, Store
 from flowfabric.testing.clock import ClockedStore
 from flowfabric.testing.stores import StoreAround
-from tests import postgres, valkey
+from tests.support import postgres, valkey
 
 PAYLOAD = bytes(range(256)) * 16
 """4 KiB of input."""

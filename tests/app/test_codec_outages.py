@@ -15,7 +15,7 @@ from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.task.leases import engine as leased_engine
 from flowfabric.worker.dry_run import dry_run
 from tests.app.clients import explain
-from tests.simulations import on
+from tests.support.simulations import on
 
 pytestmark = pytest.mark.slow
 

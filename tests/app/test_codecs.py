@@ -31,7 +31,7 @@ from flowfabric.testing import simulate
 from flowfabric.testing.dump import dump
 from tests.app.clients import explain, stranger
 from tests.project.tree import ROOT
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 OLD, NEW = b"o" * 32, b"n" * 32
 SECRET = "Rumpelstiltskin"

@@ -13,7 +13,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.errors import ExecutionNotFound, InvalidInput
 from flowfabric.testing import simulate
 from tests.app.clients import explain, stranger
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 BATCH = Batch(9, within=5)
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from flowfabric import Every, errors, sync
-from tests.simulations import HttpSimulation
+from tests.support.simulations import HttpSimulation
 
 
 async def test_on_start_runs_once_for_each_opening_before_any_start_returns(ff):

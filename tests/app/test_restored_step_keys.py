@@ -8,7 +8,7 @@ from flowfabric import Batch, Debounce, Every, Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
 from flowfabric.testing import simulate
 from tests.engine.losses import losing
-from tests.simulations import START
+from tests.support.simulations import START
 
 pytestmark = pytest.mark.slow
 

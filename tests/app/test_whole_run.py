@@ -4,7 +4,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task
 from flowfabric.audit import audit
-from tests.simulations import on, store_url
+from tests.support.simulations import on, store_url
 
 pytestmark = [pytest.mark.essential, pytest.mark.realtime, pytest.mark.slow]
 

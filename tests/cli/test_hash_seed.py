@@ -13,10 +13,10 @@ import pytest
 
 from flowfabric.cli.exits import OK, REFUSED, STORE
 from flowfabric.stores.urls import store_exists
-from tests import postgres, valkey
 from tests.cli.conftest import until
 from tests.cli.seeds import seed_of
-from tests.ports import free_port
+from tests.support import postgres, valkey
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 

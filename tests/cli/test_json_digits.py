@@ -13,8 +13,8 @@ from flowfabric import FlowFabric, Task
 from flowfabric.cli.output import print_json
 from flowfabric.cli.values import decoded_json
 from flowfabric.client.exports import FORMATS
-from tests.digits import IN_CSV, NUMBERS, OUT_OF_RANGE
 from tests.server.shop import reach
+from tests.support.json_numbers import IN_CSV, NUMBERS, OUT_OF_RANGE
 
 VALUE = f'{{"a":{NUMBERS},"b":null}}'
 """A null beside a big integer makes the codec encode a value a second time, in search of NaN."""

@@ -8,7 +8,7 @@ from flowfabric.core.records import ExecutionCost
 from flowfabric.engine.operations import costs, search
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.testing.shares import ForcedEscrow
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from flowfabric.core.records import flow_identity
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.engine.operations import bulk, deletions
 from flowfabric.testing.dump import dump
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 MARKER = "Mustermann"
 

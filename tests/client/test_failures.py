@@ -9,7 +9,7 @@ from flowfabric import contracts as c
 from flowfabric.audit import audit
 from flowfabric.engine.operations import forks
 from flowfabric.testing import simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 class Shop:

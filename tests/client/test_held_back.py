@@ -5,7 +5,7 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.core import filters
-from tests.held_back import held_runs
+from tests.support.held_back import held_runs
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from flowfabric import Fatal, Flow, Retry, Task, errors
 from flowfabric.contracts import RevokeLeaseArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
-from tests.simulations import everywhere, exact_instants
+from tests.support.simulations import everywhere, exact_instants
 
 
 async def durations(sim, run):

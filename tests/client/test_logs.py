@@ -11,7 +11,7 @@ from flowfabric.codec import Encrypt
 from flowfabric.contracts import ReadLogsArgs
 from flowfabric.core.rules import logs as log_rules
 from flowfabric.testing.dump import dump
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 log = logging.getLogger("shop")
 

@@ -28,7 +28,7 @@ from flowfabric.testing.conformance.budgets import budget_creation, new_budget, 
 from flowfabric.testing.conformance.overrides import BUDGET_ID, limiting
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 from flowfabric.testing.harness import NAMESPACE
-from tests.simulations import HttpSimulation, on
+from tests.support.simulations import HttpSimulation, on
 
 
 def release(number, app=None):

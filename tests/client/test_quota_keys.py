@@ -8,7 +8,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
-from tests.simulations import START, everywhere
+from tests.support.simulations import START, everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from flowfabric.contracts.schedules import TriggerScheduleArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_all
 from flowfabric.testing import simulate
-from tests.simulations import START, everywhere, on
+from tests.support.simulations import START, everywhere, on
 
 HOUR = timedelta(hours=1)
 

@@ -12,7 +12,7 @@ from flowfabric.contracts import (
     SetExecutionTagsArgs,
 )
 from flowfabric.engine.operations import lists, search
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 async def ids(runs):

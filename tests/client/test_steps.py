@@ -9,7 +9,7 @@ import pytest
 from flowfabric import FlowFabric, Task, errors, sync
 from flowfabric.contracts import ExplainExecutionArgs, ReadStepsArgs
 from flowfabric.engine.operations import steps
-from tests.simulations import everywhere, on, store_url
+from tests.support.simulations import everywhere, on, store_url
 
 
 @everywhere

@@ -12,8 +12,8 @@ from flowfabric.server.runner import make_server
 from flowfabric.server.settings import read_settings
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import RecordingStore
-from tests import schemas, valkey
-from tests.ports import free_port
+from tests.support import schemas, valkey
+from tests.support.ports import free_port
 
 NEVER = 10**6
 PATIENCE_S = 60

@@ -12,7 +12,7 @@ from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.errors import InvalidInput
 from flowfabric.testing import simulate
-from tests.simulations import START, on
+from tests.support.simulations import START, on
 
 
 @pytest.fixture

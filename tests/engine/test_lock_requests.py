@@ -10,7 +10,7 @@ from flowfabric.core.vocabulary import LockPhase
 from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
-from tests.engine.lost_calls import held
+from tests.campaigns.lost_calls.callers import held
 
 
 class ContendedStore(RecordingStore):

@@ -87,9 +87,9 @@ from flowfabric.errors import EventsTrimmed, ExecutionNotActive
 from flowfabric.server.auth import Role
 from flowfabric.server.permissions import OPERATION_ROLES
 from flowfabric.testing.conformance.held_back import holding_back
-from tests.backends import backend_params
-from tests.engine.lost_calls import STORES
+from tests.campaigns.lost_calls.callers import STORES
 from tests.engine.stage import Stage
+from tests.support.backends import backend_params
 
 NAMESPACE, LANE, ACTOR = "default", "default", "ann"
 FLOW = new_flow_id()

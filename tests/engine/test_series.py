@@ -10,7 +10,7 @@ from flowfabric.core.commands import AddBudgetTallyArgs
 from flowfabric.core.records import FORGOTTEN, BudgetLedger, ledger_identity
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.engine.tallies import HOUR_MS
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 BUDGET_ID = budget_id_of("default", "llm")
 

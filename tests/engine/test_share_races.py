@@ -26,7 +26,7 @@ from flowfabric.testing import Bed, ManualClock, StoreAround
 from flowfabric.testing.conformance.budgets import new_budget, spend, tokens_used
 from flowfabric.testing.conformance.quotas import new_quota
 from flowfabric.testing.shares import ForcedEscrow
-from tests.engine.lost_calls import held
+from tests.campaigns.lost_calls.callers import held
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.parametrize("seed", range(50))]
 

@@ -78,7 +78,7 @@ from flowfabric.testing.conformance.overrides import BUDGET_ID, QUOTA_ID, limiti
 from flowfabric.testing.conformance.quotas import new_quota, quota_creation
 from flowfabric.testing.harness import NAMESPACE, TTL_MS
 from flowfabric.testing.shares import ForcedEscrow
-from tests.engine.lost_calls import held
+from tests.campaigns.lost_calls.callers import held
 
 USAGE = key_for(BudgetUsage, budget_identity(BUDGET_ID))
 

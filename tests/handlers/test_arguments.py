@@ -20,7 +20,7 @@ from flowfabric.contracts import ClaimBatchArgs, ExplainExecutionArgs, ReadNextC
 from flowfabric.errors import IdempotencyConflict, InvalidInput
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.app.clients import stranger
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @dataclass

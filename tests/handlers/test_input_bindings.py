@@ -16,7 +16,7 @@ from flowfabric.codec import Encrypt
 from flowfabric.errors import InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
-from tests.doors.interfaces import Interfaces, Refused
+from tests.campaigns.submissions.interfaces import Interfaces, Refused
 from tests.server.ui.html_forms import open_form
 
 pytestmark = pytest.mark.slow

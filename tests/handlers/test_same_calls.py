@@ -14,7 +14,7 @@ from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.errors import IdempotencyConflict, LaneClosed
 from tests.app.clients import stranger
-from tests.simulations import everywhere, on
+from tests.support.simulations import everywhere, on
 
 NAMES = ArgumentNames(["a", "b"], {"A": "a"})
 

@@ -26,7 +26,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.handlers.parameters import Parameters
 from flowfabric.worker.declarations import declaration_of
 from tests.app.clients import explain, stranger
-from tests.simulations import on
+from tests.support.simulations import on
 
 EMPTY = object()
 NEW_TOKEN = Field(default_factory=uuid4)

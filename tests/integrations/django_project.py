@@ -6,7 +6,7 @@ import django
 from django.conf import settings
 
 from flowfabric import sync
-from tests.postgres import PORT, server
+from tests.support.postgres import PORT, server
 
 tenant = ContextVar("tenant")
 ff = sync.FlowFabric("memory://", carry={"app.tenant": tenant})

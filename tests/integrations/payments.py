@@ -7,7 +7,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from flowfabric.integrations.sqlalchemy import once, step_table
-from tests.postgres import schema_of, server
+from tests.support.postgres import schema_of, server
 
 
 class Base(DeclarativeBase):

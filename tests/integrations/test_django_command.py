@@ -11,9 +11,9 @@ import django
 import pytest
 
 from flowfabric import sync
-from tests import postgres
 from tests.cli.seeds import seed_of
-from tests.ports import free_port
+from tests.support import postgres
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.slow, pytest.mark.realtime]
 

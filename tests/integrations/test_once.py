@@ -16,7 +16,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.library
 

@@ -13,7 +13,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.task.journal.step_values import step_bytes
 from tests.integrations.payments import Database, Payment, pay
-from tests.postgres import schema_of
+from tests.support.postgres import schema_of
 
 pytestmark = pytest.mark.library
 

@@ -14,7 +14,7 @@ from sqlalchemy.util import await_only
 from flowfabric import FlowFabric
 from flowfabric.errors import TransactionRequired, UnusableConnection
 from flowfabric.integrations.sqlalchemy import within
-from tests.postgres import schema_of, server
+from tests.support.postgres import schema_of, server
 
 pytestmark = pytest.mark.server
 

@@ -15,7 +15,7 @@ from flowfabric.observability.gauges import GAUGES, Readings, read_store
 from flowfabric.observability.metrics import Metrics, Names
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
-from tests.held_back import held_runs
+from tests.support.held_back import held_runs
 
 
 class Counted(FaultyStore):

@@ -23,7 +23,7 @@ from flowfabric.observability.logs import (
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.util.redaction import MASK, mask
-from tests.planted_secrets import ENCODINGS, PLANTED, found_in
+from tests.support.planted_secrets import ENCODINGS, PLANTED, found_in
 from tests.worker.stage import working
 
 CANARIES = {

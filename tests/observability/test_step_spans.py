@@ -10,7 +10,7 @@ from flowfabric import FlowFabric, Retry, SyncTask, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
 from tests.observability.spans import Stage
-from tests.planted_secrets import PLANTED, TOKEN, found_in
+from tests.support.planted_secrets import PLANTED, TOKEN, found_in
 from tests.worker import computing
 
 

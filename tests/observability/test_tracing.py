@@ -21,9 +21,9 @@ from flowfabric.observability.tracing import EXPORT_S, Tracing, export_timeout_s
 from flowfabric.remote import HttpEngine
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.stores.memory import MemoryStore
-from tests.caches import EVERY_RUN
 from tests.observability.spans import Stage
-from tests.planted_secrets import PLANTED, found_in
+from tests.support.caches import EVERY_RUN
+from tests.support.planted_secrets import PLANTED, found_in
 from tests.worker.stage import until_state, working
 
 ID = "{fp:7}:0f2b4b4e-6c0e-4a39-8f0e-2a6b9d8f1c22"

@@ -76,7 +76,7 @@ def test_alone(): pass
 """
 UNDECLARED = """
 import asyncio, contextlib, multiprocessing, os, socket, subprocess
-from tests.servers import shared
+from tests.support.servers import shared
 
 def test_run(): subprocess.run(["true"])
 def test_asyncio(): asyncio.run(asyncio.create_subprocess_exec("true"))
@@ -133,7 +133,7 @@ def run_pytest(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\n")
 
     def run(*arguments):
-        options = ["--disable-plugin-autoload", "-p", "tests.needs", "-rpf", "--tb=line"]
+        options = ["--disable-plugin-autoload", "-p", "tests.support.needs", "-rpf", "--tb=line"]
         output = subprocess.run(
             [sys.executable, "-m", "pytest", *options, *arguments],
             cwd=tmp_path,

@@ -20,7 +20,7 @@ from flowfabric.stores.urls import store_for
 from tests.project.tree import ROOT
 
 SOURCES = sorted((ROOT / "src" / "flowfabric").rglob("*.py"))
-PAGE = (ROOT / "tests" / "threats.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "tests" / "project" / "threats.md").read_text(encoding="utf-8")
 RUNS_CODE = {"cloudpickle", "dill", "jsonpickle", "marshal", "pickle", "shelve", "yaml"}
 SECRET_WORDS = ("token", "secret", "mac", "signature", "password")
 SECRET = re.compile(rf"(^|_)({'|'.join(SECRET_WORDS)})$")

@@ -8,14 +8,14 @@ import time
 
 import pytest
 
-from tests import postgres, valkey
 from tests.project.tree import ROOT
-from tests.servers import CannotStart, shared
+from tests.support import postgres, valkey
+from tests.support.servers import CannotStart, shared
 
 pytestmark = pytest.mark.slow
 
 SUITE = """
-from tests import schemas
+from tests.support import schemas
 
 def test_one(): schemas.store("one")
 def test_two(): schemas.store("two")
@@ -38,7 +38,7 @@ def test_postgres_starts_when_its_programs_and_tmpdir_are_private(tmp_path):
     for folder in (package, *package.parent.glob(f"{package.name}.libs")):
         shutil.copytree(folder, tmp_path / folder.name, ignore=shutil.ignore_patterns("include"))
     program = (
-        "import psycopg; from tests.postgres import server\n"
+        "import psycopg; from tests.support.postgres import server\n"
         "print(psycopg.connect(server().url()).execute('SELECT 7').fetchone())"
     )
     done = python(tmp_path, "-c", program, TMPDIR=str(tmp_path))

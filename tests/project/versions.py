@@ -14,9 +14,9 @@ from pathlib import Path
 
 from flowfabric.stores.postgres import preflight as postgres_preflight
 from flowfabric.stores.valkey import identity as valkey_identity
-from tests import postgres, valkey
 from tests.project import lower_bounds
 from tests.project.tree import ROOT
+from tests.support import postgres, valkey
 
 PYTHONS = [
     name.rpartition(" ")[2]
@@ -28,14 +28,14 @@ SERVER_TESTS = [
     "tests/stores/postgres",
     "tests/stores/valkey",
     "tests/stores/test_protocol.py",
-    "tests/conformance/test_postgres.py",
-    "tests/conformance/test_valkey.py",
+    "tests/system/conformance/test_postgres.py",
+    "tests/system/conformance/test_valkey.py",
     "tests/client/transactions",
-    "tests/model",
-    "tests/races",
-    "tests/failover",
-    "tests/hosted",
-    "--ignore=tests/hosted/test_pgbouncer.py",
+    "tests/campaigns/model",
+    "tests/campaigns/races",
+    "tests/campaigns/failover",
+    "tests/system/hosted",
+    "--ignore=tests/system/hosted/test_pgbouncer.py",
 ]
 PARTS = ("oldest", "newest", "libraries")
 

@@ -16,8 +16,8 @@ from flowfabric.audit import audit
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.urls import store_for
-from tests import postgres, valkey
-from tests.ports import free_port
+from tests.support import postgres, valkey
+from tests.support.ports import free_port
 from tests.worker.stage import until, until_state, working
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime]

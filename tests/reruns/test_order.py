@@ -11,7 +11,7 @@ from flowfabric import Retry, SyncTask, Task
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.reruns.calls import REPEATS_MAX
 from flowfabric.task.journal import gate_log
-from tests.simulations import everywhere, exact_instants
+from tests.support.simulations import everywhere, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, splices_of, why
 
 

@@ -21,7 +21,7 @@ from tests.reruns.shops import (
     shop,
     two_notes,
 )
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from tests.reruns.shops import (
     price_after,
     shop,
 )
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from flowfabric import FixedBackoff, Retry, RunFailed, SignalTimeout, Task
-from tests.simulations import everywhere, exact_instants
+from tests.support.simulations import everywhere, exact_instants
 from tests.worker.reruns import HOUR, app_of, begin
 
 

@@ -8,7 +8,7 @@ from flowfabric.engine.engine import Engine
 from flowfabric.server.runner import Server, make_server
 from flowfabric.server.settings import read_settings
 from flowfabric.stores.memory import MemoryStore
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 @asynccontextmanager

@@ -28,7 +28,7 @@ from flowfabric.task.base import runtime_of
 from flowfabric.testing.dump import dump
 from flowfabric.util import answer_tokens
 from flowfabric.util.redaction import Redactor
-from tests.planted_secrets import (
+from tests.support.planted_secrets import (
     ENCODINGS,
     KEY,
     LINK,
@@ -41,7 +41,7 @@ from tests.planted_secrets import (
     found_in,
     unpacked,
 )
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 log = logging.getLogger("shop")
 SHORT = [

@@ -11,11 +11,11 @@ from flowfabric.client.exports import FORMATS
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.core.merge_patch import patch_document
-from tests.digits import IN_CSV, NUMBERS, OUT_OF_RANGE
 from tests.server.calls import create
 from tests.server.conftest import ID
 from tests.server.links import PUBLIC, held
-from tests.simulations import everywhere
+from tests.support.json_numbers import IN_CSV, NUMBERS, OUT_OF_RANGE
+from tests.support.simulations import everywhere
 
 LONG = "0.1000000000000000000001"
 EXACT = msgspec.Raw(NUMBERS)

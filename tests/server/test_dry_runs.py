@@ -8,7 +8,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.worker.dry_run import dry_run
-from tests.planted_secrets import PASSWORD, TOKEN
+from tests.support.planted_secrets import PASSWORD, TOKEN
 
 
 class Login(pydantic.BaseModel):

@@ -9,8 +9,8 @@ import pytest
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_flow_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
-from tests.postgres import server
 from tests.server.calls import FLOW, add_member, open_flow
+from tests.support.postgres import server
 
 
 @pytest.mark.scenario("HTTP-003")

@@ -13,7 +13,7 @@ from flowfabric.server import ServerOptions, Service
 from flowfabric.server.live import sources
 from flowfabric.testing import simulate
 from tests.server.live import Follower
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 FRAMES = updates.FRAME_ROWS + 2
 

@@ -13,7 +13,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.masking import without_tokens
 from flowfabric.stores.memory import MemoryStore
-from tests.planted_secrets import unpacked
+from tests.support.planted_secrets import unpacked
 
 DIGEST = f"sha256:{'ab' * 32}"
 PATHS = (

@@ -24,7 +24,7 @@ from flowfabric.testing.stores import RecordingStore
 from tests.server.conftest import ID
 from tests.server.roles import client_of, role
 from tests.server.tenants import creation
-from tests.simulations import on
+from tests.support.simulations import on
 
 every_store = on("memory", "sqlite", "postgres", "valkey", "cluster")
 

@@ -20,10 +20,10 @@ from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_execution_id, new_flow_id, new_signal_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
-from tests.backends import backend_params
-from tests.engine.lost_calls import STORES
+from tests.campaigns.lost_calls.callers import STORES
 from tests.server.calls import FLOW, add_member, claim, complete, create, open_flow, signal, suspend, token_of
 from tests.server.conftest import CREATION, EXECUTION, ID, SECRET
+from tests.support.backends import backend_params
 
 JSON = "application/json"
 DEMO = {"FlowFabric-Namespace": "demo"}

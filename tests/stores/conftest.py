@@ -10,7 +10,7 @@ import pytest
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.sqlite.driver import ApswDriver, Driver, StandardDriver
-from tests import schemas, valkey
+from tests.support import schemas, valkey
 
 DRIVERS: dict[str, type[ApswDriver] | type[StandardDriver]] = {"apsw": ApswDriver, "sqlite3": StandardDriver}
 

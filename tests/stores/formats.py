@@ -8,7 +8,7 @@ import asyncpg
 from flowfabric.stores.urls import store_for
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import Shards
-from tests import postgres, valkey
+from tests.support import postgres, valkey
 
 KINDS = ("sqlite", "postgres", "valkey", "cluster")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from tests.valkey import Server
+from tests.support.valkey import Server
 
 KEYLESS = ("INFO", "PUBLISH", "TIME")
 END = "monitored until here"

@@ -30,9 +30,9 @@ from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.conformance.situations import Target, seed_key, suspension
 from flowfabric.testing.dump import all_records, dump
 from flowfabric.testing.harness import TTL_MS, Bed
-from tests import postgres, valkey
 from tests.stores.builders import create
 from tests.stores.formats import connect, lower, url_of
+from tests.support import postgres, valkey
 
 OLD_TIMERS = {
     "delayed_promoter": "due_delay",

@@ -17,9 +17,9 @@ from flowfabric.stores.valkey.keys import Shards
 from flowfabric.testing.clock import ManualClock
 from flowfabric.testing.dump import dump
 from flowfabric.testing.harness import Bed
-from tests import postgres, valkey
 from tests.stores.formats import KINDS, VALKEY_STATES, connect, format_marks, lower, url_of
 from tests.stores.postgres.sessions import until_blocked
+from tests.support import postgres, valkey
 
 
 @pytest.fixture(params=[3, 4])

@@ -10,9 +10,9 @@ import pytest
 from flowfabric.cli.exits import STORE
 from flowfabric.stores.valkey.keys import Keys
 from flowfabric.stores.valkey.upgrade import LAYOUT
-from tests import postgres, valkey
 from tests.cli.conftest import APP
-from tests.ports import free_port
+from tests.support import postgres, valkey
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow]
 

@@ -11,8 +11,8 @@ from flowfabric.stores.base import SMALL_BYTES_MAX, Take
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.budgets import claim_work
-from tests import postgres, valkey
 from tests.stores.builders import commit, event
+from tests.support import postgres, valkey
 
 STORES = {
     "sqlite": lambda path: SqliteStore(str(path / "work.db")),

@@ -6,7 +6,7 @@ import pytest
 from flowfabric.audit import audit
 from flowfabric.stores import scan
 from flowfabric.testing import EngineHarness
-from tests import schemas
+from tests.support import schemas
 
 
 async def test_the_size_of_pages_changes_neither_a_dump_nor_an_audit(store, monkeypatch):

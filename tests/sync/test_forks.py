@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import postgres, valkey
 from tests.server.threaded import served_from_a_thread
+from tests.support import postgres, valkey
 
 PROGRAM = Path(__file__).with_name("forking.py")
 OPEN_AT_FORK = "was open when this process was forked"

@@ -16,7 +16,7 @@ from flowfabric.errors import ExecutionNotFound, InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
 from tests.app.clients import explain, stranger
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 class Order(pydantic.BaseModel):

@@ -8,7 +8,7 @@ import pytest
 from flowfabric import Debounce, FlowFabric, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.core.records import Execution, key_for
-from tests.simulations import START, everywhere
+from tests.support.simulations import START, everywhere
 
 pytestmark = pytest.mark.slow
 

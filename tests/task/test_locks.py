@@ -17,7 +17,7 @@ from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import crash_at_each_step, simulate
 from flowfabric.worker.dry_run import dry_run
 from tests.app.clients import explain, stranger
-from tests.simulations import everywhere, on
+from tests.support.simulations import everywhere, on
 
 
 async def deposit(task: Task, account: str, cents: int) -> int:

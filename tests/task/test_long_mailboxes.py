@@ -9,8 +9,8 @@ from flowfabric.audit import audit
 from flowfabric.core.records import MailboxPage, key_for
 from flowfabric.core.rules.shared.mailbox_pages import PAGE_SIGNALS
 from flowfabric.stores import scan
-from tests.caches import EVERY_RUN
-from tests.simulations import on
+from tests.support.caches import EVERY_RUN
+from tests.support.simulations import on
 
 pytestmark = pytest.mark.slow
 

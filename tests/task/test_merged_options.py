@@ -16,7 +16,7 @@ from flowfabric.core.rules import overlap as rules
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.errors import ExecutionNotFound
 from tests.app.clients import stranger
-from tests.simulations import everywhere, exact_instants
+from tests.support.simulations import everywhere, exact_instants
 
 pytestmark = pytest.mark.slow
 

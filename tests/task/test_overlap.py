@@ -29,7 +29,7 @@ from flowfabric.errors import ExecutionNotFound, IdempotencyConflict, InvalidInp
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
 from tests.app.clients import explain, stranger
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 tenant = ContextVar("tenant")
 request = ContextVar("request")

@@ -25,7 +25,7 @@ from flowfabric.observability.logs import JsonLines
 from flowfabric.task.leases.lease import Stop
 from flowfabric.task.processes import ProcessPool
 from tests.cli.conftest import until as wait_until
-from tests.simulations import on
+from tests.support.simulations import on
 from tests.worker import computing, rounding
 from tests.worker.stage import ended, until, working
 

@@ -10,7 +10,7 @@ from flowfabric.client.submissions import SubmitOptions
 from flowfabric.contracts.policy import ExecutionPolicy, RetryPolicy
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
-from tests.simulations import exact_instants
+from tests.support.simulations import exact_instants
 
 HOUR = timedelta(hours=1)
 

@@ -8,7 +8,7 @@ import pytest
 from flowfabric import FlowFabric, Run, Task, errors
 from flowfabric.contracts import CreateExecutionArgs, ExecutionPolicy, SignalAccepted, SignalDuplicate
 from flowfabric.core.rules.submissions import request_digest
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 class Payment(msgspec.Struct):

@@ -9,7 +9,7 @@ from flowfabric import Task, errors
 from flowfabric.contracts import DelayExecutionArgs, ReadJournalArgs
 from flowfabric.core.roles import Role
 from flowfabric.testing import simulate
-from tests.simulations import everywhere, on
+from tests.support.simulations import everywhere, on
 
 
 async def alone(task):

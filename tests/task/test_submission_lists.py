@@ -1,11 +1,14 @@
-"""Long lists keep the order of their lock. ``tests/doors`` compares short ones with a model."""
+"""Long lists keep the order of their lock.
+
+``tests/campaigns/submissions`` compares short ones with a model.
+"""
 
 import pytest
 from msgspec.structs import replace
 
 from flowfabric import Debounce, Task, errors
 from flowfabric.client.submissions import Submissions
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 from flowfabric import Fatal, SignalTimeout, Task
 from flowfabric.contracts.events import ListEventsArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
-from tests.simulations import on
+from tests.support.simulations import on
 
 
 async def reported(ff, run):

@@ -11,7 +11,7 @@ from flowfabric.client.documents import given_json
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms.payloads import form_payload
 from flowfabric.util.json_text import DEPTH_MAX, GROWTH_MAX, indented, require_shallow
-from tests.digits import NUMBERS, OUT_OF_RANGE
+from tests.support.json_numbers import NUMBERS, OUT_OF_RANGE
 
 
 @pytest.mark.parametrize("inner", ["1", '"]]]"', r'"\"]\\"', "[]", '{"a":{}}', "[ ]"])

@@ -8,7 +8,17 @@ import pytest
 
 from flowfabric.util import answer_tokens
 from flowfabric.util.redaction import Redactor, is_secret_name, mask
-from tests.planted_secrets import ENCODINGS, KEY, LINK, NAMED, ORDINARY, PLANTED, SIGNATURE, TOKEN, found_in
+from tests.support.planted_secrets import (
+    ENCODINGS,
+    KEY,
+    LINK,
+    NAMED,
+    ORDINARY,
+    PLANTED,
+    SIGNATURE,
+    TOKEN,
+    found_in,
+)
 
 
 @pytest.mark.parametrize("kind", PLANTED)

@@ -9,7 +9,7 @@ from flowfabric import FlowFabric
 from flowfabric.stores.clock import StoreClock, host_clock_ms
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.distance import DistantStore
-from tests.backends import backend_params
+from tests.support.backends import backend_params
 
 
 class RunningClock:

@@ -10,7 +10,7 @@ from flowfabric import Depends, Fatal, FlowFabric, RunFailed, SyncTask, Task, sy
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
 from flowfabric.worker.dry_run import dry_run
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.worker.providers import logged
 
 tenant = ContextVar("tenant")

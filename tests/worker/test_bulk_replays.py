@@ -10,7 +10,7 @@ from flowfabric.client.bulk import Runs
 from flowfabric.contracts.bulk import BulkAct, PreviewBulkArgs, StartBulkArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

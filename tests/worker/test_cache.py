@@ -11,8 +11,8 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.records import JournalRecord, Suspension, key_for
 from flowfabric.stores.memory import MemoryStore
-from tests.caches import EVERY_RUN
-from tests.simulations import everywhere
+from tests.support.caches import EVERY_RUN
+from tests.support.simulations import everywhere
 from tests.worker.chats import STYLES, chat_on
 from tests.worker.stage import until, until_state, working
 

@@ -11,7 +11,7 @@ import pytest
 from flowfabric import Carried, Depends, Every, Fatal, FlowFabric, RunFailed, SyncTask, Task, sync
 from flowfabric.errors import IdempotencyConflict, InvalidInput, ScheduleConflict
 from flowfabric.testing import simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.worker import carrying
 
 pytestmark = pytest.mark.slow

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from tests import postgres, valkey
 from tests.cli.conftest import until
-from tests.ports import free_port
+from tests.support import postgres, valkey
+from tests.support.ports import free_port
 from tests.worker.stage import PATIENCE_S
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow]

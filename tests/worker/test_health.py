@@ -11,8 +11,8 @@ import pytest
 
 from flowfabric import Depends, FlowFabric, SyncTask, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
-from tests import postgres, valkey
-from tests.ports import free_port
+from tests.support import postgres, valkey
+from tests.support.ports import free_port
 from tests.worker.silence import Gate, SilentStore
 from tests.worker.stage import PATIENCE_S, in_started_thread, until
 

@@ -15,8 +15,8 @@ from flowfabric.core.records import LeaseWrites, kind_of
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
-from tests.caches import EVERY_RUN
 from tests.engine.losses import losing
+from tests.support.caches import EVERY_RUN
 from tests.worker.stage import ended, until, until_state, working
 
 TOKEN = "token-of-the-tests"

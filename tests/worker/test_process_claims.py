@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from flowfabric import Depends, FlowFabric, Task
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.worker import computing
 from tests.worker.stage import PATIENCE_S, ended, until, working
 

@@ -18,7 +18,7 @@ from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.testing import dump
-from tests import valkey
+from tests.support import valkey
 from tests.worker.stage import ended, store_of, until
 
 pytestmark = pytest.mark.realtime

@@ -12,7 +12,7 @@ from flowfabric.contracts.quotas import ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.indexes import DUE_PENDING_RELEASE
 from flowfabric.testing import ManualClock
-from tests.simulations import on
+from tests.support.simulations import on
 from tests.worker.stage import ended, store_of, until, until_state, working
 
 TTL_MS = 120

@@ -7,7 +7,7 @@ from flowfabric.client.submissions import Submissions
 from flowfabric.core.indexes import DUE_PENDING_RELEASE
 from flowfabric.core.rules.quotas import windows
 from flowfabric.engine.operations import outbox
-from tests.simulations import START, everywhere
+from tests.support.simulations import START, everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ import pytest
 from flowfabric import Depends, FlowFabric, SignalTimeout, Task, errors
 from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from tests.caches import EVERY_RUN
-from tests.simulations import everywhere
+from tests.support.caches import EVERY_RUN
+from tests.support.simulations import everywhere
 from tests.worker.stage import until
 
 HOUR = 3_600

@@ -16,9 +16,9 @@ from flowfabric.stores.base import Conflict
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.urls import store_for
 from flowfabric.testing.stores import StoreAround
-from tests import postgres, valkey
-from tests.backends import backend_params
-from tests.caches import EVERY_RUN
+from tests.support import postgres, valkey
+from tests.support.backends import backend_params
+from tests.support.caches import EVERY_RUN
 from tests.worker.stage import until, until_state, working
 
 ROUNDS = 8

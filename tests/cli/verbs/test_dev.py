@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric.cli.reloader import source_files
 from tests.cli.conftest import until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 APP = "from flowfabric import FlowFabric\nff = FlowFabric()\n"
 

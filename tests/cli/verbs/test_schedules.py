@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.schedules.zones import ODD_ZONE, lose_zone
+from tests.campaigns.schedules.zones import ODD_ZONE, lose_zone
 
 
 def test_next_needs_no_store(shell):

@@ -1,4 +1,7 @@
-"""``submit``. The generated tests in ``tests/doors`` follow each of its options to the handler."""
+"""``submit``.
+
+The generated tests in ``tests/campaigns/submissions`` follow each of its options to the handler.
+"""
 
 import pytest
 

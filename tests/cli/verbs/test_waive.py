@@ -6,7 +6,7 @@ import io
 import pytest
 
 from flowfabric import FlowFabric, sync
-from tests.held_back import held_runs
+from tests.support.held_back import held_runs
 
 pytestmark = pytest.mark.slow
 

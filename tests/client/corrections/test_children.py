@@ -7,7 +7,7 @@ from flowfabric.audit import audit
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.testing.dump import dump
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 async def only(ff, kind):

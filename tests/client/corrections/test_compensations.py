@@ -15,7 +15,7 @@ from flowfabric import Depends, Fatal, FlowFabric, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.core.roles import Role
 from flowfabric.testing.dump import dump
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.worker.reruns import entries_of, why
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from flowfabric.engine.ids import new_execution_id
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.testing.dump import dump
 from tests.client.corrections.unchecked import submit_unchecked
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @dataclass

@@ -11,7 +11,7 @@ from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
 from flowfabric.testing.dump import dump
 from tests.client.corrections.unchecked import submit_unchecked
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.worker.reruns import why
 
 

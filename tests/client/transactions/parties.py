@@ -18,7 +18,7 @@ from flowfabric import Flow, FlowFabric, FlowRun, Run
 from flowfabric.stores.postgres import migrate as migrate_database
 from flowfabric.stores.sqlite import SqliteStore, migrate
 from flowfabric.stores.sqlite.driver import ApswDriver, StandardDriver
-from tests.postgres import server
+from tests.support.postgres import server
 
 SCHEMA = "within_transactions"
 """One for all tests of a process: each has a namespace of its own, and the users' table is emptied."""

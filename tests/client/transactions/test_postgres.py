@@ -14,7 +14,7 @@ from psycopg.types.string import TextBinaryLoader
 from flowfabric import FlowFabric, errors
 from flowfabric.stores.postgres import transactions
 from tests.client.transactions.parties import SCHEMA, Party, Place, place_for, rows
-from tests.postgres import server
+from tests.support.postgres import server
 
 pytestmark = pytest.mark.server
 

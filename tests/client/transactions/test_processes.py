@@ -12,8 +12,8 @@ import pytest
 import flowfabric
 from flowfabric import FlowFabric, errors
 from tests.client.transactions.parties import Party, Place, place_for
-from tests.postgres import server
 from tests.project.tree import ROOT
+from tests.support.postgres import server
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 

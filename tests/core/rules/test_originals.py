@@ -5,7 +5,7 @@ import pytest
 from flowfabric import Task, errors
 from flowfabric.contracts import DeleteFlowArgs, ExplainExecutionArgs
 from flowfabric.testing.dump import dump
-from tests.simulations import everywhere, on
+from tests.support.simulations import everywhere, on
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import FaultyStore, RecordingStore
 from flowfabric.worker import worker
-from tests import schemas, valkey
+from tests.support import schemas, valkey
 
 NEVER = 10**6
 SERVERS = {

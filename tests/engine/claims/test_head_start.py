@@ -9,9 +9,9 @@ from flowfabric.core.rules.leases import claim as claim_rules
 from flowfabric.engine.claims import roster
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
-from tests.caches import EVERY_RUN
 from tests.engine.claims.turns import is_idle, knows, rank, registration
 from tests.engine.fleet import NEVER, Fleet, until
+from tests.support.caches import EVERY_RUN
 from tests.worker import stage
 from tests.worker.stage import until_state
 

@@ -14,8 +14,8 @@ from flowfabric.engine.notifications.notifier import POLL_MS_MAX, Notifier, Subs
 from flowfabric.engine.notifications.topics import CLAIMABLE, FOREIGN, REMOTE_WORKERS
 from flowfabric.remote.changes import ChangePolls
 from flowfabric.stores import notifications
-from tests import postgres
 from tests.engine.fleet import PATIENCE_S, STORES, Fleet, heard_by, until
+from tests.support import postgres
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

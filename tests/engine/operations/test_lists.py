@@ -38,7 +38,7 @@ from flowfabric.testing.conformance.situations import (
     suspension,
 )
 from flowfabric.testing.harness import LANE, NAMESPACE, TTL_MS
-from tests.backends import backend_params
+from tests.support.backends import backend_params
 
 STORES: dict[str, Callable[[], ClockedStore]] = {
     "memory": MemoryStore,

@@ -8,7 +8,7 @@ from flowfabric.contracts.locks import ListLockQueueArgs, ListLocksArgs
 from flowfabric.core.indexes import index_rows
 from flowfabric.core.records import Lock, key_for, lock_identity
 from flowfabric.stores.base import Change, Commit
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import Bed
 from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.stores import StoreAround
-from tests import schemas, valkey
-from tests.backends import backend_params
+from tests.support import schemas, valkey
+from tests.support.backends import backend_params
 
 OPEN = Filter(open=True)
 STORES = {

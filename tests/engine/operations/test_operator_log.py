@@ -12,7 +12,7 @@ from flowfabric.core.events import Event, is_part_of_bulk
 from flowfabric.core.rules.bulk import KEPT_MS
 from flowfabric.stores.base import Commit
 from flowfabric.stores.log import PackedLog
-from tests.simulations import START, everywhere, on
+from tests.support.simulations import START, everywhere, on
 
 OPERATOR = frozenset({Family.OPERATOR})
 NOW_MS = int(START.timestamp()) * 1_000

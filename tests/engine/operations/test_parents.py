@@ -8,7 +8,7 @@ from flowfabric import Task, errors
 from flowfabric.contracts.bulk import PreviewParentsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.engine.operations import parents
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 LEAVES = PreviewParentsArgs(filter=ExecutionFilter(kind="leaf"))
 

@@ -16,7 +16,7 @@ from flowfabric.engine.duties.loop import sweep
 from flowfabric.engine.duties.table import retention_duties
 from flowfabric.stores.base import Change, Commit
 from flowfabric.testing.dump import all_records, dump
-from tests.simulations import on
+from tests.support.simulations import on
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from flowfabric.core.commands import RemoveExecutionArgs
 from flowfabric.core.retention import NO_HOLD
 from flowfabric.core.rules.shared import failure_hooks
 from flowfabric.engine.operations import retention
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 TAGS = {"customer": "42"}
 

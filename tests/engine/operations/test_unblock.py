@@ -68,7 +68,7 @@ from flowfabric.testing.conformance.quotas import (
 )
 from flowfabric.testing.harness import INSTANCE, NAMESPACE, TTL_MS, WORKER
 from flowfabric.testing.stores import RecordingStore, StoreAround
-from tests.conformance.tampering import change, overwrite
+from tests.system.conformance.tampering import change, overwrite
 
 
 @pytest.fixture

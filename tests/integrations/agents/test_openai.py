@@ -17,8 +17,8 @@ from flowfabric import FlowFabric, RunFailed, Task
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, emit_tokens, run_agent
 from flowfabric.testing import simulate
-from tests.libraries.web import TLS
 from tests.observability.spans import Stage
+from tests.system.libraries.web import TLS
 
 pytestmark = pytest.mark.server
 

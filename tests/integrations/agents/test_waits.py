@@ -20,7 +20,7 @@ from flowfabric.integrations.pydantic_ai import (
     run_agent,
 )
 from tests.integrations.agents.scripted import scripted
-from tests.simulations import START, on
+from tests.support.simulations import START, on
 
 pytestmark = pytest.mark.library
 

@@ -14,7 +14,7 @@ from flowfabric import SyncTask, Task
 from flowfabric.integrations.httpx import http_client
 from flowfabric.testing import crash_at_each_step
 from tests.integrations.sdks.provider import KEY
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.server
 

@@ -17,7 +17,7 @@ from flowfabric.integrations.httpx import http_client
 from flowfabric.testing import crash_at_each_step
 from flowfabric.testing.dump import dump
 from tests.integrations.sdks.provider import COOKIE, KEY
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.server
 

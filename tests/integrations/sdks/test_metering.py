@@ -24,7 +24,7 @@ from flowfabric.errors import RunFailed
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from flowfabric.testing import crash_at_each_step
 from tests.integrations.sdks.mocks import Site, chunk, completion, fetch, stream_of
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.subprocess  # The SDK asks a subprocess for the platform.
 

@@ -6,10 +6,10 @@ import pytest
 
 from flowfabric import Task
 from flowfabric.server.ui import formats, inbox
-from tests.digits import NUMBERS, OUT_OF_RANGE
 from tests.server.links import PUBLIC, held
 from tests.server.shop import address_of
 from tests.server.ui.html_forms import open_form
+from tests.support.json_numbers import NUMBERS, OUT_OF_RANGE
 
 TEXT = "[" * 100 + ",".join("1" * 5_000) + "]" * 100
 DEEP = json.loads(TEXT)

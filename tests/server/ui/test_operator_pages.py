@@ -25,11 +25,11 @@ from flowfabric.errors import ExecutionNotEligible
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.server.ui.formats import duration
 from flowfabric.stores.urls import store_for
-from tests.held_back import held_runs
 from tests.server.conftest import SECRET
 from tests.server.shop import MARKUP, address_of
 from tests.server.ui.html_forms import HtmlForm, open_form
-from tests.simulations import everywhere
+from tests.support.held_back import held_runs
+from tests.support.simulations import everywhere
 
 log = logging.getLogger(__name__)
 log.setLevel(logging.INFO)

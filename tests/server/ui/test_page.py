@@ -1,4 +1,4 @@
-"""The web page over HTTP: sessions, roles, actions and streams. Browser tests are in tests/browser."""
+"""The web page over HTTP: sessions, roles, actions and streams. Browser tests are in tests/system/browser."""
 
 import asyncio
 import html

@@ -26,7 +26,7 @@ from flowfabric.stores.memory import MemoryStore
 from tests.server.conftest import SECRET
 from tests.server.shop import MARKUP, address_of
 from tests.server.ui.html_forms import HtmlForm, open_form
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from flowfabric.core.records import JournalRecord, kind_of
 from flowfabric.server import Role, ServerOptions, entry_for
 from tests.server.links import PUBLIC, held
 from tests.server.shop import address_of
-from tests.simulations import everywhere
-from tests.step_names import every_name
+from tests.support.simulations import everywhere
+from tests.support.step_names import every_name
 
 log = logging.getLogger(__name__)
 log.setLevel(logging.INFO)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flowfabric.stores.postgres import PostgresStore
-from tests.postgres import server
+from tests.support.postgres import server
 
 
 @pytest.fixture

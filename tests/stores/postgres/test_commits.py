@@ -13,7 +13,6 @@ from flowfabric.core.work import Frame
 from flowfabric.stores.base import Change, Commit, Conflict, Take
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.postgres.errors import store_error
-from tests.postgres import server
 from tests.stores.builders import (
     commit,
     counter,
@@ -27,6 +26,7 @@ from tests.stores.builders import (
     record_of,
     version_of,
 )
+from tests.support.postgres import server
 
 pytestmark = pytest.mark.server
 

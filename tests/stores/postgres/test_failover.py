@@ -1,4 +1,7 @@
-"""Versions and log positions are never reused after a failover or a restore. More is in ``tests/hosted``."""
+"""Versions and log positions are never reused after a failover or a restore.
+
+More is in ``tests/system/hosted``.
+"""
 
 import asyncio
 import subprocess
@@ -9,9 +12,9 @@ import pytest
 from flowfabric import errors
 from flowfabric.stores.base import Change, Conflict
 from flowfabric.stores.postgres import PostgresStore, migrate
-from tests.postgres import Server, binaries, schema_of, server
 from tests.stores.builders import commit, counter, creation, event, increment, version_of
 from tests.stores.postgres.sessions import transaction
+from tests.support.postgres import Server, binaries, schema_of, server
 
 pytestmark = pytest.mark.server
 

@@ -13,7 +13,6 @@ from flowfabric.stores.clock import StoreClock
 from flowfabric.stores.postgres import PostgresStore, records
 from flowfabric.stores.postgres import store as store_module
 from flowfabric.stores.postgres.schema import MIGRATIONS, migrate
-from tests.postgres import server
 from tests.stores.builders import (
     commit,
     counter,
@@ -25,6 +24,7 @@ from tests.stores.builders import (
     version_of,
 )
 from tests.stores.postgres.sessions import transaction, until_blocked
+from tests.support.postgres import server
 
 pytestmark = pytest.mark.server
 

@@ -13,8 +13,8 @@ import pytest
 from flowfabric import errors
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.stores.postgres import notifications as hearing
-from tests.postgres import Server, schema_of, server
 from tests.stores.builders import commit, counter, creation, increment, record_of, version_of
+from tests.support.postgres import Server, schema_of, server
 
 pytestmark = pytest.mark.server
 

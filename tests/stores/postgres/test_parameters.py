@@ -13,7 +13,7 @@ from flowfabric import errors
 from flowfabric.stores.postgres.connections import Connections
 from flowfabric.stores.postgres.parameters import link_of
 from flowfabric.stores.urls import store_for
-from tests.postgres import PORT, server
+from tests.support.postgres import PORT, server
 
 SSL_REQUEST = struct.pack("!II", 8, 80_877_103)
 

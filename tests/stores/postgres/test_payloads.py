@@ -7,9 +7,9 @@ import asyncpg
 import pytest
 
 from flowfabric.stores.postgres.schema import MIGRATIONS, migrate
-from tests.postgres import server
 from tests.stores.builders import creation, payload, record_of
 from tests.stores.postgres.sessions import until_blocked
+from tests.support.postgres import server
 
 pytestmark = pytest.mark.server
 

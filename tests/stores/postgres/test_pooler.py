@@ -11,8 +11,8 @@ import pytest
 
 from flowfabric.stores.postgres import PostgresStore
 from flowfabric.testing import Bed
-from tests.postgres import PORT, Server, schema_of, server
 from tests.stores.builders import commit, counter, creation, event, record_of
+from tests.support.postgres import PORT, Server, schema_of, server
 
 pytestmark = pytest.mark.server
 

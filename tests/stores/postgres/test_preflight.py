@@ -18,8 +18,8 @@ from flowfabric.stores.postgres.errors import store_error
 from flowfabric.stores.postgres.preflight import attest
 from flowfabric.stores.postgres.schema import MIGRATIONS, Migration
 from flowfabric.stores.urls import store_for
-from tests.postgres import Server, schema_of, server
 from tests.stores.builders import counter, creation, record_of, version_of
+from tests.support.postgres import Server, schema_of, server
 
 
 async def run(sql: str, database: str = "postgres") -> None:

@@ -12,7 +12,7 @@ from flowfabric.stores.postgres.preflight import warn_of_risks
 from flowfabric.stores.postgres.schema import MIGRATIONS
 from flowfabric.stores.postgres.settings import Settings
 from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
-from tests.postgres import schema_of, server
+from tests.support.postgres import schema_of, server
 
 
 def settings_of(url: str) -> Settings:

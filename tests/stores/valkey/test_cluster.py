@@ -34,7 +34,7 @@ from tests.stores.builders import (
     record_of,
     version_of,
 )
-from tests.valkey import Cluster, Server, cluster, server, wait_until
+from tests.support.valkey import Cluster, Server, cluster, server, wait_until
 
 SHARDS = 4
 OpenStore = Callable[..., Awaitable[ValkeyStore]]

@@ -30,7 +30,7 @@ from tests.stores.builders import (
     record_of,
     version_of,
 )
-from tests.valkey import Server, server
+from tests.support.valkey import Server, server
 
 STREAM = f"{execution_id(1)}/0"
 OpenStore = Callable[..., Awaitable[ValkeyStore]]

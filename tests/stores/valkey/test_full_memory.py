@@ -12,10 +12,10 @@ from flowfabric.contracts.flows import CreateFlowArgs
 from flowfabric.engine.ids import new_execution_id, new_uuid4
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import dump, simulate
-from tests import valkey
-from tests.pairs.cases import Series
-from tests.pairs.features import FEATURES
-from tests.pairs.trial import Trial
+from tests.campaigns.feature_pairs.cases import Series
+from tests.campaigns.feature_pairs.features import FEATURES
+from tests.campaigns.feature_pairs.trial import Trial
+from tests.support import valkey
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]
 

@@ -9,7 +9,7 @@ import pytest
 from flowfabric.stores.valkey.library import PARTS, library
 from flowfabric.testing.harness import Bed
 from tests.stores.monitor import monitored
-from tests.valkey import Server, server
+from tests.support.valkey import Server, server
 
 FUNCTIONS = {
     "commit",

@@ -11,7 +11,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.stores.valkey.keys import Keys
 from flowfabric.testing import Bed, differences
 from flowfabric.testing.faults import comparable
-from tests.valkey import server
+from tests.support.valkey import server
 
 NAMES = st.text(
     st.sampled_from(["{", "}", ":", "\r", "\n", "\x00", "/", "*", "é", "\u2028", "a"]), max_size=12

@@ -20,9 +20,9 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import connection_error, server_error
 from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.preflight import attest, warn_of_risks
-from tests.ports import free_port
 from tests.stores.builders import counter, creation, record_of, version_of
-from tests.valkey import Server, server
+from tests.support.ports import free_port
+from tests.support.valkey import Server, server
 
 
 async def refused(store: ValkeyStore, error: type[Exception], words: str) -> None:

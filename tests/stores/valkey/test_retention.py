@@ -14,7 +14,7 @@ from flowfabric.testing.conformance.retention import ENDED, ended_flow, retire
 from flowfabric.testing.conformance.scenarios import frame
 from flowfabric.testing.conformance.situations import bring, seed_key, signal
 from flowfabric.testing.harness import Bed
-from tests.valkey import cluster, server
+from tests.support.valkey import cluster, server
 
 pytestmark = pytest.mark.server
 

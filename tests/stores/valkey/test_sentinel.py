@@ -1,4 +1,4 @@
-"""Finding the primary through Sentinels. Failovers under load are in ``tests/hosted``."""
+"""Finding the primary through Sentinels. Failovers under load are in ``tests/system/hosted``."""
 
 import asyncio
 import signal
@@ -7,9 +7,9 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.stores.urls import pending_migrations, store_for
-from tests.ports import free_port
 from tests.stores.builders import counter, creation, record_of
-from tests.valkey import Sentinel, Server
+from tests.support.ports import free_port
+from tests.support.valkey import Sentinel, Server
 
 pytestmark = pytest.mark.server
 

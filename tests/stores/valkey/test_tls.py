@@ -20,7 +20,7 @@ from cryptography.x509.oid import NameOID
 from flowfabric import errors
 from flowfabric.stores.valkey import Settings, ValkeyStore
 from tests.stores.builders import counter, creation, record_of
-from tests.valkey import prefix_of, server
+from tests.support.valkey import prefix_of, server
 
 pytestmark = pytest.mark.server
 

@@ -9,7 +9,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
 from flowfabric.stores.valkey import Settings, ValkeyStore
 from flowfabric.stores.valkey.library import library
-from tests.valkey import Server, prefix_of
+from tests.support.valkey import Server, prefix_of
 
 
 def settings_of(url: str) -> Settings:

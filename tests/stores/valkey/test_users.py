@@ -14,7 +14,7 @@ from flowfabric.stores.valkey.upgrade import FORMAT_4_LIBRARY
 from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.stores.formats import lower
-from tests.valkey import Cluster, Server, prefix_of
+from tests.support.valkey import Cluster, Server, prefix_of
 
 pytestmark = pytest.mark.server
 

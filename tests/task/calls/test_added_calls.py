@@ -8,7 +8,7 @@ from flowfabric import FlowFabric, FlowFabricError, Task
 from flowfabric.codec.encryption import Encrypt
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

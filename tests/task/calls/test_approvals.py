@@ -10,7 +10,7 @@ import pytest
 from flowfabric import Answer, FlowFabric, SignalTimeout, SyncTask, Task, errors, sync
 from flowfabric.contracts import ExplainExecutionArgs, ListQuestionsArgs
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 THREE = ["ada", "bob", "eve"]

@@ -18,7 +18,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.server.forms import question_fields, question_payload
 from flowfabric.testing import simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 CALL = {"amount": Decimal("9.99"), "on": date(2027, 1, 2), "note": "two\nlines"}
 SHOWN = {"amount": "9.99", "on": "2027-01-02", "note": "two\nlines"}

@@ -11,7 +11,7 @@ from flowfabric.audit import audit
 from flowfabric.contracts import AnswerQuestionArgs, DeliverSignalArgs, ListQuestionsArgs, WaitpointToken
 from flowfabric.engine.ids import new_signal_id
 from flowfabric.worker.dry_run import dry_run
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.task.calls import groups
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 HOUR = timedelta(hours=1)
 

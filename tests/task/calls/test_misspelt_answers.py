@@ -7,7 +7,7 @@ import pydantic
 import pytest
 
 from flowfabric import Task, errors
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @dataclass

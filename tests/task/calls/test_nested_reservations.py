@@ -4,7 +4,7 @@ import pytest
 
 from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

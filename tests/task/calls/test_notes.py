@@ -10,7 +10,7 @@ from flowfabric.server import ServerOptions, Service
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.engine.losses import losing
 from tests.server.live import Follower
-from tests.simulations import everywhere, exact_instants
+from tests.support.simulations import everywhere, exact_instants
 
 
 async def named(name, updates):

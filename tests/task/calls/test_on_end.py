@@ -11,7 +11,7 @@ import pytest
 from flowfabric import Depends, Ending, Fatal, FlowFabric, SyncTask, Task, errors
 from flowfabric.contracts import CompleteExecutionArgs
 from flowfabric.testing import Stuck
-from tests.simulations import everywhere, on
+from tests.support.simulations import everywhere, on
 
 pytestmark = pytest.mark.slow
 

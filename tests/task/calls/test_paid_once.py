@@ -11,7 +11,7 @@ from flowfabric import Fatal, FlowFabric, Retry, SyncTask, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import crash_at_each_step
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from flowfabric.audit import audit
 from flowfabric.contracts import ReadJournalArgs
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.coding import CLASSIFIED, EncryptClassified
-from tests.simulations import START, everywhere, on
+from tests.support.codecs import CLASSIFIED, EncryptClassified
+from tests.support.simulations import START, everywhere, on
 
 pytestmark = pytest.mark.slow
 

@@ -21,8 +21,8 @@ from flowfabric import (
 from flowfabric.audit import audit
 from flowfabric.contracts import ExecutionPolicy, PauseExecutionArgs
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.coding import CLASSIFIED, EncryptClassified
-from tests.simulations import everywhere, on
+from tests.support.codecs import CLASSIFIED, EncryptClassified
+from tests.support.simulations import everywhere, on
 
 pytestmark = pytest.mark.slow
 DAY = 86_400

@@ -11,7 +11,7 @@ from flowfabric import ExponentialBackoff, Fatal, Retry, RunFailed, SyncTask, Ta
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.testing import simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 NOON = datetime(2031, 3, 3, 12, tzinfo=UTC)
 

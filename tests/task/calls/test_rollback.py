@@ -14,7 +14,7 @@ from flowfabric import Fatal, FlowFabric, RunCancelled, RunExpired, RunFailed, S
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.simulations import everywhere, on
+from tests.support.simulations import everywhere, on
 from tests.worker.stage import in_started_thread
 
 HOUR = timedelta(hours=1)

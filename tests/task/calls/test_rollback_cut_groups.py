@@ -10,7 +10,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, Task
 from flowfabric.stores.scan import all_events
 from flowfabric.task.calls import groups
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @pytest.fixture(autouse=True)

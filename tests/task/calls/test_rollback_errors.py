@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from flowfabric import Fatal, SyncTask, Task
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from flowfabric import Fatal, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.engine.operations import forks
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow
 

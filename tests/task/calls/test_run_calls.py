@@ -30,7 +30,7 @@ from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.testing import crash_at_each_step, simulate
 from flowfabric.worker import invocation
-from tests.simulations import HttpSimulation, everywhere, exact_instants, on
+from tests.support.simulations import HttpSimulation, everywhere, exact_instants, on
 from tests.worker.stage import settled, working
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)

@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import RunFailed, SyncTask, Task
 from flowfabric.testing import crash_at_each_step
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 
 
 @everywhere

@@ -9,9 +9,9 @@ import pytest
 from flowfabric import FlowFabric, Retry, SyncTask, Task, errors
 from flowfabric.contracts import PauseExecutionArgs, ReadJournalArgs, UnpauseExecutionArgs
 from flowfabric.task.calls.tries import TRIES_KEPT
-from tests.caches import cache_options
-from tests.coding import CLASSIFIED, EncryptClassified
-from tests.simulations import START, everywhere, on
+from tests.support.caches import cache_options
+from tests.support.codecs import CLASSIFIED, EncryptClassified
+from tests.support.simulations import START, everywhere, on
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from flowfabric import SyncTask, Task
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.task.matching.failing_steps import failing
 
 pytestmark = pytest.mark.slow

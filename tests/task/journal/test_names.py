@@ -13,7 +13,7 @@ from flowfabric.contracts import RecordStepArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core import roles
 from flowfabric.task.base import runtime_of
-from tests.step_names import every_name
+from tests.support.step_names import every_name
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, why
 
 pytestmark = pytest.mark.slow

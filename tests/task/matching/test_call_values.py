@@ -21,7 +21,7 @@ from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.call_values import PATHS_MAX, UNKNOWN, values_of_call
 from flowfabric.task.matching.format_4.bound_values import format_4_digest
 from flowfabric.task.matching.sources import Sources
-from tests.growth.costs import counting
+from tests.system.growth.costs import counting
 
 
 @dataclass(eq=False)

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.task.matching.failing_steps import SHAPES, failing
 from tests.worker.reruns import why
 

@@ -5,7 +5,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.observability.metrics import Metrics
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.task.matching.drifting import (
     CALLS,
     CORRECT,

@@ -10,7 +10,7 @@ from flowfabric import FlowFabric, Task
 from flowfabric.codec import Encrypt
 from flowfabric.task.matching.received_sets import ReceivedSets
 from flowfabric.testing import simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.worker.reruns import why
 
 pytestmark = pytest.mark.slow

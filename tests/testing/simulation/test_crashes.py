@@ -10,7 +10,7 @@ import pytest
 from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
 from flowfabric.reruns.crashed_threads import freeze_thread
 from flowfabric.testing import crash_at_each_step, simulate
-from tests.simulations import START
+from tests.support.simulations import START
 from tests.worker.stage import until
 
 

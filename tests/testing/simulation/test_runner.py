@@ -8,7 +8,7 @@ import pytest
 from flowfabric import Every, FlowFabric, SignalTimeout, SyncTask, Task, errors, sync
 from flowfabric.testing import Stuck, simulate
 from flowfabric.testing.simulation import runner
-from tests.simulations import START, everywhere, on
+from tests.support.simulations import START, everywhere, on
 
 DAY = timedelta(days=1)
 

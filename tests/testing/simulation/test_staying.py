@@ -12,7 +12,7 @@ import pytest
 from flowfabric import SignalTimeout, Task
 from flowfabric.testing import Stuck
 from flowfabric.testing.simulation import stalls
-from tests.simulations import START, everywhere
+from tests.support.simulations import START, everywhere
 from tests.worker.stage import until
 
 pytestmark = pytest.mark.slow

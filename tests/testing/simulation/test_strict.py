@@ -9,7 +9,7 @@ import pytest
 from flowfabric import Depends, Fatal, FlowFabric, SyncTask, Task, sync
 from flowfabric.codec import Encrypt
 from flowfabric.testing import Stuck, simulate
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.task.matching.drifting import CALLS, CORRECT, app_with, clock, drift_of, fail, stamp, use
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from flowfabric import Task
 from flowfabric.stores.scan import all_events
-from tests.simulations import everywhere
+from tests.support.simulations import everywhere
 from tests.task.matching.retries.programs import (
     Errors,
     act,

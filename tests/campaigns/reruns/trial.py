@@ -1,0 +1,343 @@
+"""Running a generated handler through its disturbance and a last re-run, and comparing each run's values.
+
+A value counts once the code behind it has begun a step. So the mere interleaving of independent branches is
+not compared, and a step that a crash cuts off may run again. The values that do not depend on timing are
+also compared with those of a run on plain asyncio.
+"""
+
+import asyncio
+import contextvars
+import dataclasses
+import enum
+import functools
+import inspect
+import random
+import re
+import subprocess
+import threading
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager, suppress
+from datetime import date
+from decimal import Decimal
+
+import anyio
+
+from flowfabric import FlowFabric, SyncTask, Task, errors
+from flowfabric.contracts import ExplainExecutionArgs
+from flowfabric.reruns.branches import current_branch
+from flowfabric.testing import simulate
+from tests.campaigns.reruns.reference import ASYNCIO, TrivialSyncTask, TrivialTask
+from tests.support.caches import cache_options
+
+HOUR = 3_600
+NUMBER = r"#\d+|, \d+(?=\))"
+
+
+class Why(enum.Enum):
+    FUNDS = 1
+
+
+@dataclasses.dataclass
+class Card:
+    ends: date
+
+
+class Declined(Exception):
+    def __init__(self, why, amount, card):
+        super().__init__("declined", (1, 2))
+        self.why, self.amount, self.card = why, amount, card
+
+
+class Outage(Exception):
+    """No program catches it by name, so it mostly ends the attempt."""
+
+
+behind = contextvars.ContextVar("behind", default=())
+"""The values that the code of this branch has built on."""
+
+
+class Trial:
+    """One program through all its runs.
+
+    Attributes:
+        faults: each way in which a run has differed from an earlier one.
+    """
+
+    def __init__(self, program, cache="off"):
+        self.program, self.cache = program, cache
+        self.faults = []
+        self.binding = {}
+        """The values that were seen and built on."""
+        self.values = {}
+        """The latest value of each call."""
+        self.before_outage = None
+        self.returned = set()
+        """The steps whose results the handler has had."""
+        self.begun = self.moves = self.runs = 0
+        self.is_last_run = False
+        self.undone, self.acquired, self.released = [], set(), []
+        self.kept = []
+        """Coroutines, so that no run has the addresses of the one before, as in another process."""
+
+    async def play(self, url="memory://"):
+        """Returns the faults."""
+        with cache_options(self.cache, self.program.seed) as options:
+            await self.play_with(url, options)
+        if not self.faults:
+            await self.compare_with_plain_asyncio()
+        return self.faults
+
+    async def compare_with_plain_asyncio(self):
+        plain = Trial(dataclasses.replace(self.program, disturbance="nothing"))
+        with plain.running(TrivialSyncTask() if self.program.is_plain else TrivialTask()) as names:
+            names["asyncio"] = ASYNCIO
+            await (asyncio.to_thread(names["main"], ".") if self.program.is_plain else names["main"]("."))
+        for key, expected in list(plain.values.items()):
+            shown = self.values.get(key, expected)
+            # The numbers say in which order the steps began.
+            is_same = re.sub(NUMBER, "", shown) == re.sub(NUMBER, "", expected)
+            if not (is_same or key.split()[1] in self.program.timed or "Outage" in shown):
+                self.faults.append(f"{key} is {shown}, but {expected} on plain asyncio")
+
+    async def play_with(self, url, options):
+        ff = self.app()
+        self.loop = asyncio.get_running_loop()
+        async with simulate(ff, url=url, **options) as self.sim:
+            run = await ff.submit("handler")
+            await self.disturb(run)
+            if "end" in await self.sim.waits(run):
+                await self.run_last_time(run)
+            view = await run.view()
+            if view.public_state not in ("completed", "cancelled"):
+                why = await self.sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+                self.faults.append(f"it is {view.public_state}: {view.failure_reason or why.sentence}")
+
+    async def disturb(self, run):
+        """Answer one wait after the other, and let time pass, until the handler is at its last wait."""
+        sim, chance, moves, answered = self.sim, random.Random(self.program.seed), None, {"end"}
+        while moves != self.moves and not self.faults:
+            moves = self.moves
+            asked = [name for name in await sim.waits(run) if name not in answered]
+            if self.program.disturbance == "fresh workers":
+                await sim.crash()
+            elif self.program.disturbance == "deployments":  # the same code, taken for another release
+                await sim.deploy(self.app())
+            if asked:
+                name = chance.choice(asked)
+                answered.add(name)
+                with suppress(errors.InvalidInput, errors.WaitpointNotFound):  # it was cancelled meanwhile
+                    is_approval = name in [one.name async for one in sim._app.approvals()]
+                    await (run.approve(name, by=name) if is_approval else run.signal(name, name))
+                self.moves += 1
+            span = HOUR if asked else 3 * HOUR
+            await (self.be_late(span) if self.program.disturbance == "late workers" else sim.advance(span))
+
+    async def be_late(self, span):
+        """Let time pass without claims. With a cache the worker lives on, so that its handlers catch up."""
+        if self.cache == "off":
+            await self.sim.outage(span)
+        else:
+            await self.sim._app.pause_lane("default")
+            await self.sim.advance(span)
+            await self.sim._app.resume_lane("default")
+            await self.sim.settle()
+
+    async def run_last_time(self, run):
+        self.is_last_run, runs = True, self.runs
+        await self.sim.crash()
+        await (run.cancel() if self.program.is_rolled_back else run.signal("end"))
+        await self.sim.advance(HOUR)
+        if self.acquired - set(self.released) or len(set(self.released)) < len(self.released):
+            self.faults.append(f"it has acquired {sorted(self.acquired)}, and released {self.released}")
+        assert self.runs > runs, "the handler did not run again"
+        if self.program.is_rolled_back and self.undone != [True]:
+            self.faults.append(f"the compensation ran {len(self.undone)} times")
+
+    def app(self):
+        program = self.program
+        ff = FlowFabric(strict="step with a uuid" not in str(program))  # That construct breaks the contract.
+
+        @ff.handler
+        async def child(at: str) -> str:
+            return at
+
+        @ff.handler
+        async def desk(task: Task, at: str) -> None:
+            await task.note(at=at)
+            got = await task.wait_for_signal("echo")
+            await task.reply(got, got.payload)
+            return await task.restart(at)
+
+        restarts = len(program.source) % 2  # Half of the programs are the second round of their run.
+
+        async def handler(task: Task, has_restarted: bool = False) -> None:
+            if restarts and not has_restarted:
+                return await task.restart(True)
+            with self.running(task) as names:
+                await names["main"](".")
+                names["build_on"](".")
+                await names["step"]("act")
+            if program.is_rolled_back:
+                await task.on_rollback("undo", self.undone.append, True)
+            await task.wait_for_signal("end")
+            return None
+
+        def plain(task: SyncTask, has_restarted: bool = False) -> None:
+            if restarts and not has_restarted:
+                return task.restart(True)
+            with self.running(task) as names:
+                names["main"](".")
+                names["build_on"](".")
+                names["step"]("act")
+            if program.is_rolled_back:
+                task.on_rollback("undo", self.undone.append, True)
+            task.wait_for_signal("end")
+            return None
+
+        retries = int(program.disturbance == "retry")
+        # The programs wait inside `with` and `try`/`finally`, so they stay in memory only if they opt in.
+        options = {"version": program.version, "retries": retries, "resident": True}
+        ff.handler(plain if program.is_plain else handler, name="handler", **options)
+        return ff
+
+    @contextmanager
+    def running(self, task):
+        """The globals of one run of the program."""
+        self.runs += 1
+        run = HandlerRun(self, task)
+        used = ("watched", "own", "build_on", "keep", "hours")
+        names = {**LIBRARIES, "task": task, **{name: getattr(run, name) for name in used}}
+        names["step"], names["work"] = (
+            (run.plain_step, run.plain_work) if self.program.is_plain else (run.step, run.work)
+        )
+        names["acquired"], names["released"] = self.acquired, self.released
+        exec(self.program.source, names)  # noqa: S102 - generated here
+        try:
+            yield names
+        except Exception:
+            if self.before_outage is not None:  # what came behind it may go another way in the retry
+                self.binding, self.before_outage = self.before_outage, None
+            raise
+
+
+class HandlerRun:
+    """The functions that one run of a program calls."""
+
+    def __init__(self, trial, task):
+        self.trial, self.task, self.number, self.seen = trial, task, trial.runs, {}
+
+    def see(self, key, value):
+        trial = self.trial
+        trial.moves += 1
+        self.seen[key] = shown = repr(value)
+        # A branch that has lost may leave a task group with a part of its results, which nothing can use.
+        if (branch := current_branch()) is None or not branch.is_stopped:
+            trial.values[key] = shown
+        if self.number == trial.runs and trial.binding.get(key, shown) != shown:
+            trial.faults.append(f"{key} was {trial.binding[key]}, and is {shown} in run {self.number}")
+        return value
+
+    def watched(self, function):
+        async def call(at):
+            return self.see(f"{at} {function.__name__}", await function(at))
+
+        def plain_call(at):
+            return self.see(f"{at} {function.__name__}", function(at))
+
+        return functools.wraps(function)(call if inspect.iscoroutinefunction(function) else plain_call)
+
+    def own(self, at, value):
+        if value.split("#")[0] != at:
+            self.trial.faults.append(f"{at} got the result {value} of another call")
+        return value
+
+    def build_on(self, at):
+        behind.set((*behind.get(), *(one for one in list(self.seen.items()) if one[0].startswith(at))))
+
+    def keep(self, coroutine):
+        self.trial.kept.append(coroutine)
+        return coroutine
+
+    def hours(self, at):
+        return random.Random(self.trial.program.seed + at).randint(1, 3) * HOUR
+
+    async def step(self, at, **options):
+        with self.noting_failure(at):
+            value = await self.task.step("work", self.work, at, **options)
+        return self.returned(at, value)
+
+    def plain_step(self, at, name="work", **options):
+        with self.noting_failure(at):
+            value = self.task.step(name, self.plain_work, at, **options)
+        return self.returned(at, value)
+
+    @contextmanager
+    def noting_failure(self, at):
+        try:
+            yield
+        except (Exception, asyncio.CancelledError) as error:
+            self.seen[f"{at} step"] = type(error).__name__
+            raise
+
+    def returned(self, at, value):
+        self.trial.returned.add(value.split("#")[0])
+        return self.see(f"{at} step", self.own(at, value))
+
+    async def work(self, at, fails=None, cleanup=False, noise=None, client=None) -> str:
+        number, chance = self.begin(at)
+        try:
+            await asyncio.sleep(chance.choice([0, 0, 1, 3, 6, 10, 20]) / 1000)
+        finally:
+            if cleanup:
+                await asyncio.sleep(0.004)
+        if self.is_disturbed(number, "crash"):
+            await self.trial.sim.crash()
+        return self.end(at, number, chance, fails)
+
+    def plain_work(self, at, fails=None) -> str:
+        number, chance = self.begin(at)
+        time.sleep(chance.choice([0, 0, 1, 3, 6, 10, 20]) / 1000)
+        if self.is_disturbed(number, "crash"):
+            killed = threading.Event()
+            self.trial.loop.call_soon_threadsafe(lambda: (self.trial.sim._kill(), killed.set()))
+            killed.wait()
+        return self.end(at, number, chance, fails)
+
+    def begin(self, at):
+        trial = self.trial
+        trial.moves += 1
+        trial.begun += 1
+        if at in trial.returned or f"{at} step" in trial.binding:
+            trial.faults.append(f"step {at} began again in run {self.number}")
+        elif trial.is_last_run:
+            trial.faults.append(f"step {at} began in the last run")
+        trial.binding.update(behind.get())
+        return trial.begun, random.Random(trial.program.seed + at)
+
+    def is_disturbed(self, number, how):
+        program = self.trial.program
+        return (number, how) == (program.at_step, program.disturbance) and not self.trial.is_last_run
+
+    def end(self, at, number, chance, fails):
+        if self.is_disturbed(number, "retry"):
+            self.trial.before_outage = dict(self.trial.binding)
+            raise Outage
+        if fails == "plain":
+            raise ValueError(at, number)
+        if fails:
+            typed = [
+                Declined(Why.FUNDS, Decimal("1.50"), Card(date(2030, 1, 1))),
+                subprocess.CalledProcessError(number, "make", stderr=b"full"),
+                FileNotFoundError(2, "No such file", at),
+            ]
+            raise chance.choice(typed) from KeyError(number)
+        return f"{at}#{number}"
+
+
+LIBRARIES = {
+    "__name__": __name__,
+    **{one.__name__: one for one in (anyio, asyncio, random, subprocess, threading, time, uuid)},
+    **{one.__name__: one for one in (Declined, ThreadPoolExecutor, as_completed)},
+}

@@ -1,0 +1,69 @@
+"""The wrong and the right example of each rule on the contract's page do what the page says."""
+
+import asyncio
+import itertools
+
+import pytest
+
+from flowfabric import FlowFabric, Task
+from flowfabric.core.contract import Rule
+from flowfabric.testing import simulate
+from tests.project.docs.pages import blocks
+from tests.project.tree import ROOT
+
+PAGE = ROOT / "docs/contract.md"
+EXAMPLES = dict(enumerate((one for one in blocks(PAGE, "python") if "def wrong" in one.code), 1))
+EFFECTS = {
+    1: ("mail 1, activate 2", "mail 1, activate 1"),
+    2: ("charge 100, charge 100", "charge 100"),
+    3: ("mail ada, mail ada", "mail ada, mail bob"),
+    4: ("pay 100, pay 120", "pay 120"),
+    5: ("charge 100", "charge 100, mail reminder"),
+    6: ("hold seat", "hold seat, free seat"),
+    7: ("", "call_model"),
+}
+
+
+async def effects_of(rule, example, *, strict):
+    did, bonuses = [], iter(["unavailable", "20"])
+    names = {
+        name: lambda *values, name=name: did.append(" ".join([name, *map(str, values)]))
+        for name in ("mail", "activate", "charge", "pay", "hold", "free", "call_model")
+    }
+    names |= {"new_code": itertools.count(1).__next__, "fetch_bonus": lambda: int(next(bonuses))}
+    names |= {"Task": Task, "asyncio": asyncio}
+    exec(EXAMPLES[rule].code, names)  # noqa: S102 - our own page
+
+    async def before_the_rename(task: Task):
+        await task.step("charge", names["charge"], 100)
+        await task.sleep(60)
+
+    old, ff = FlowFabric(), FlowFabric()
+    options = {(2, "right"): {"version": 2}, (4, "wrong"): {"retries": 3}}.get((rule, example), {})
+    old.handler(name="job")(before_the_rename)
+    ff.handler(name="job", limits={"tokens": 1_000}, **options)(names[example])
+    first = old if rule == 2 else ff
+    async with simulate(first, strict=strict) as sim:
+        run = await first.submit("job")
+        await sim.deploy(ff)
+        if rule == 6:
+            await run.cancel()
+        await sim.advance(150)
+        return ", ".join(did), await ff.runs(held_back=True).count()
+
+
+@pytest.mark.parametrize("rule", EXAMPLES)
+async def test_the_wrong_example_goes_wrong_and_the_right_one_passes_a_strict_test(rule):
+    wrong, right = EFFECTS[rule]
+    assert await effects_of(rule, "wrong", strict=False) == (wrong, 0)
+    assert await effects_of(rule, "right", strict=True) == (right, 0)
+
+
+@pytest.mark.parametrize(("rule", "effects"), [(1, "mail 1"), (2, "charge 100")])
+async def test_a_strict_app_stops_the_wrong_example_before_its_wrong_effect(rule, effects):
+    assert await effects_of(rule, "wrong", strict=True) == (effects, 1)
+
+
+def test_messages_cite_the_rules_by_the_titles_of_the_page():
+    assert EXAMPLES.keys() == EFFECTS.keys()
+    assert {"## {}. {}".format(*rule.value) for rule in Rule} <= set(PAGE.read_text().splitlines())

@@ -1,0 +1,48 @@
+"""The manual is short, has one vocabulary, and speaks of the past on one page."""
+
+import re
+
+import pytest
+
+from tests.project.docs.pages import FENCE, PAGES, name_of, prose, visible
+from tests.project.tree import ROOT
+from tools.build import PAGES as GENERATED
+from tools.build import REFERENCE
+
+REFERENCE_WORDS_MAX = 35_000
+CHANGELOG_WORDS_MAX = 400
+
+WRITTEN = [page for page in sorted(REFERENCE.glob("*.md")) if page.name not in GENERATED]
+COMPARISONS = {"coming-from.md", "contracts.md"}
+GUIDES = sorted((ROOT / "docs").glob("*.md"))
+FOR_USERS = [page for page in PAGES if "contributing" not in name_of(page).lower()]
+EARLIER_RELEASES = re.compile(
+    r"(earlier|previous|older|former) (release|version of FlowFabric)|\bformats? [1-5]\b|store format",
+    re.IGNORECASE,
+)
+
+
+def test_the_handwritten_reference_is_short():
+    text = "\n".join(FENCE.sub("", page.read_text(encoding="utf-8")) for page in WRITTEN)
+    assert len(text.replace("|", " ").split()) <= REFERENCE_WORDS_MAX
+
+
+def test_the_changelog_is_short_and_links_to_the_upgrade_page():
+    text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert len(text.split()) <= CHANGELOG_WORDS_MAX
+    assert "(docs/reference/upgrading.md)" in text
+
+
+@pytest.mark.parametrize("page", [page for page in WRITTEN if page.name not in COMPARISONS], ids=name_of)
+def test_a_page_of_rules_has_an_example_before_its_first_section(page):
+    assert FENCE.search(visible(page).partition("\n## ")[0])
+
+
+def test_only_the_upgrade_page_speaks_of_earlier_releases():
+    pages = [ROOT / "README.md", *GUIDES, *WRITTEN]
+    assert [page for page in pages if EARLIER_RELEASES.search(visible(page))] == [REFERENCE / "upgrading.md"]
+
+
+@pytest.mark.parametrize("page", FOR_USERS, ids=name_of)
+def test_a_page_calls_a_unit_of_work_a_run(page):
+    assert re.findall(r".{0,30}(?<!durable )\bexecutions?\b", prose(page), re.IGNORECASE) == []

@@ -1,0 +1,114 @@
+"""Fixtures for tests of handlers: the app ``ff`` in the simulation ``sim``.
+
+A test runs in memory. With ``@everywhere`` it runs on every store and through a server, and with
+``@on("sqlite", "http")`` on some. ``simulating(ff, concurrency=1)`` is ``simulate`` in the same place.
+"""
+
+from datetime import UTC, datetime
+from functools import partial
+
+import httpx
+import pytest
+
+from flowfabric import FlowFabric
+from flowfabric.remote import HttpEngine
+from flowfabric.testing import Simulation
+from flowfabric.testing.distance import DistantStore
+from tests.support.backends import backend_params
+
+START = datetime(2027, 1, 4, 12, tzinfo=UTC)
+
+
+def on(*backends):
+    return pytest.mark.parametrize("sim_backend", backend_params(backends))
+
+
+everywhere = on("memory", "sqlite", "postgres", "valkey", "cluster", "http")
+exact_instants = on("memory")
+"""For a test that compares instants to the millisecond, in a folder whose default store is distant."""
+
+
+class Client(HttpEngine):
+    async def _watch_server(self):
+        """It shares the engine's notifier instead: the clock must not jump while a long poll brings news."""
+
+
+class HttpSimulation(Simulation):
+    """The app reaches the engine through a server as an admin, and the worker with the role of a worker."""
+
+    app_role = "admin"
+    worker_roles = ("worker",)
+
+    async def _connect(self):
+        from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
+
+        namespace = self._app.namespace
+        roles = {"token-of-the-app": (self.app_role,), "token-of-the-worker": self.worker_roles}
+        entries = tuple(
+            entry_for(token, names[0], tuple(map(Role, names)), namespace) for token, names in roles.items()
+        )
+        service = Service(self.engine, ServerOptions(tokens=entries))
+        self._exits.callback(service.close)
+        transport, clients = httpx.ASGITransport(make_app(service)), []
+        for token in roles:
+            client = Client(
+                "http://localhost",
+                token=token,
+                namespace=namespace,
+                transport=transport,
+                layers=[*filter(None, [self._app._codecs]), self._activity.layer],
+            )
+            client.notifier = self.engine.notifier
+            clients.append(await self._exits.enter_async_context(client))
+        return clients
+
+
+class DistantSimulation(Simulation):
+    """The clock advances at every call of the store, and a rival commits between loads."""
+
+    def _make_store(self):
+        return DistantStore(super()._make_store(), lambda: self._clock.advance(1))
+
+
+@pytest.fixture
+def sim_backend():
+    return "memory"
+
+
+def store_url(backend, folder):
+    """Where a simulation makes its store. ``folder`` is called only if it needs one."""
+    from tests.support import postgres, valkey
+
+    match backend:
+        case "memory" | "distant" | "http":
+            return "memory://"
+        case "sqlite":
+            return f"sqlite:///{folder()}/work.db?synchronous=NORMAL"
+        case "postgres":
+            return postgres.server().url(durability="D1")
+    return {"valkey": valkey.server, "cluster": valkey.cluster}[backend]().url()
+
+
+@pytest.fixture
+def sim_url(sim_backend, request):
+    return store_url(sim_backend, lambda: request.getfixturevalue("tmp_path"))
+
+
+@pytest.fixture
+def simulating(sim_backend, sim_url):
+    return partial(
+        {"http": HttpSimulation, "distant": DistantSimulation}.get(sim_backend, Simulation),
+        url=sim_url,
+        now=START,
+    )
+
+
+@pytest.fixture
+def ff():
+    return FlowFabric("memory://")
+
+
+@pytest.fixture
+async def sim(ff, simulating):
+    async with simulating(ff) as simulation:
+        yield simulation
