@@ -18,6 +18,7 @@ GET_UV = command -v uv >/dev/null || $(MAKE) --silent .uv-venv/.ready
 TRY_UV = $(GET_UV) || echo 'uv is not available. Installing with pip, which takes longer.' >&2
 PYTEST = $(PY) -m pytest -n $(JOBS) --dist worksteal
 CODE := $(wildcard src tests bench examples tools deploy)
+CAMPAIGNS := $(sort $(patsubst tests/campaigns/%/__main__.py,%,$(wildcard tests/campaigns/*/__main__.py)))
 
 # Tests start hundreds of processes, each of which would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -26,12 +27,12 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site failovers fuzz faults handlers doors histories lower-bounds model outages overtaking pairs peers races soak dist lock clean
+.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions check format bench docs site campaign lower-bounds peers dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
 	@echo
-	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, bench and demo.'
+	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, campaign, bench and demo.'
 
 demo: .demo-venv/.ready-$(PLACE) ## run the document review example
 	@PYTHONPATH="$$PWD/src" .demo-venv/bin/python examples/document_review/demo.py $(ARGS)
@@ -80,41 +81,9 @@ bench: $(READY) $(if $(findstring --peers,$(or $(ARGS),--peers)),.bench-venv/.re
 peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer, dbos and absurd
 	@$(PY) -m bench.peers $(ARGS)
 
-model: $(READY) ## compare the stores with the model for 50,000 random steps each
-	@$(PY) -m tests.campaigns.model $(ARGS)
-
-faults: $(READY) ## lose every call of every scenario on every store
-	@ALL_LOST_CALLS=1 $(PYTEST) tests/campaigns/lost_calls $(ARGS)
-
-handlers: $(READY) ## run 1,000 generated handlers again, and compare what each run sees
-	@$(PY) -m tests.campaigns.reruns $(ARGS)
-
-doors: $(READY) ## submit, correct, fork and merge 1,000 runs with random options, through every interface
-	@$(PY) -m tests.campaigns.submissions $(ARGS)
-
-histories: $(READY) ## simulate 300 random histories of corrections, forks, deletions and retention
-	@$(PY) -m tests.campaigns.histories $(ARGS)
-
-outages: $(READY) ## compare schedules with a model through 144 random series of outages and clock jumps
-	@$(PY) -m tests.campaigns.schedules $(ARGS)
-
-pairs: $(READY) ## cross every handler feature with retry, crash, cancel and the rest, on every store
-	@$(PY) -m tests.campaigns.feature_pairs $(ARGS)
-
-overtaking: $(READY) ## let another process commit between the store calls of random commands
-	@$(PY) -m tests.campaigns.interleavings $(ARGS)
-
-races: $(READY) ## let processes contend in 10,000 rounds on each store
-	@$(PY) -m tests.campaigns.races $(ARGS)
-
-failovers: $(READY) ## kill, replace and overtake the primaries of a cluster under load, 20 times each
-	@$(PY) -m tests.campaigns.failover $(ARGS)
-
-soak: $(READY) ## run every feature for ten minutes on each store while processes and connections fail
-	@$(PY) -m tests.campaigns.soak $(ARGS)
-
-fuzz: $(READY) ## send a server 20,000 requests that it should mostly refuse
-	@$(PY) -m tests.campaigns.fuzz $(ARGS)
+campaign: $(READY) ## run the long form of the generated tests in tests/campaigns/NAME; without NAME, list them
+	$(if $(filter $(NAME),$(CAMPAIGNS)),,$(error Add NAME= with one of: $(CAMPAIGNS)))
+	@JOBS=$(JOBS) $(PY) -m tests.campaigns.$(NAME) $(ARGS)
 
 lower-bounds: $(READY) ## install the lowest versions that pyproject.toml allows, and test with them
 	@$(TRY_UV)

@@ -1,4 +1,4 @@
-"""The long form: ``make failovers``, or ``python -m tests.campaigns.failover --rounds 5 --kind held``.
+"""The long form: ``make campaign NAME=failover ARGS="--rounds 5 --kind held"``.
 
 Each kind of change happens so many times on a cluster of three primaries and three replicas, under load.
 Ends with 1 if something was lost that may not be, accepted twice, or left in disorder.
@@ -43,7 +43,9 @@ KINDS: dict[str, tuple[Change, dict[str, Any], bool]] = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="make failovers", description="Change a cluster under load.")
+    parser = argparse.ArgumentParser(
+        prog="make campaign NAME=failover ARGS=", description="Change a cluster under load."
+    )
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="of each kind")
     parser.add_argument("--kind", action="append", choices=[*KINDS, "held"], help="all unless given")
     options = parser.parse_args()

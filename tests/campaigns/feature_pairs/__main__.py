@@ -1,4 +1,4 @@
-"""``make pairs``: cross every feature with every disturbance on every store, and print the faults.
+"""Cross every feature with every disturbance on every store, and print the faults.
 
 In memory, async handlers are disturbed at every moment and plain ones crash at every moment. Every other pair
 is played at one random moment. Then come random combinations of two features and two disturbances.
@@ -27,7 +27,7 @@ def pieces(items, size):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="make pairs ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make campaign NAME=feature_pairs ARGS=", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--store", nargs="+", choices=STORES, default=STORES)
     parser.add_argument("--feature", nargs="*", choices=FEATURES, default=list(FEATURES), metavar="NAME")

@@ -1,4 +1,4 @@
-"""Each feature meets the disturbances at one seeded moment. ``make pairs`` plays every moment and store."""
+"""Each feature meets the disturbances at one seeded moment. The long form plays every moment and store."""
 
 import random
 

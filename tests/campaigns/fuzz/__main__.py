@@ -1,4 +1,4 @@
-"""The long run of the fuzzer; see ``make help``.
+"""The long run of the fuzzer: ``make campaign NAME=fuzz``.
 
 python -m tests.campaigns.fuzz --examples 60 --seed 1
 """
@@ -18,7 +18,9 @@ CASES_LEAST = 20_000
 
 def main() -> int:
     """Fuzz, and print how many requests were sent and what was found."""
-    parser = argparse.ArgumentParser(prog="make fuzz", description="Send a server what it should refuse.")
+    parser = argparse.ArgumentParser(
+        prog="make campaign NAME=fuzz ARGS=", description="Send a server what it should refuse."
+    )
     parser.add_argument("--examples", type=int, default=60, help="random requests for each operation")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="the same seed, the same requests")
     parser.add_argument("--keep", type=Path, help="a folder for the report and the logs")

@@ -1,4 +1,4 @@
-"""``make histories``: correct, fork, cancel and delete runs at random, and print the faulty histories."""
+"""Correct, fork, cancel and delete runs at random, and print the faulty histories."""
 
 import argparse
 import asyncio
@@ -25,7 +25,7 @@ async def play(history, url):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="make histories ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make campaign NAME=histories ARGS=", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--histories", type=int, default=300)
     parser.add_argument("--only", type=int, nargs="+", metavar="NUMBER")

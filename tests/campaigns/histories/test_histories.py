@@ -1,4 +1,4 @@
-"""Corrected, forked, merged and deleted runs stay consistent. ``make histories`` runs many more."""
+"""Corrected, forked, merged and deleted runs stay consistent. The long form runs many more."""
 
 import pytest
 

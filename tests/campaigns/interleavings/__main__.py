@@ -1,4 +1,4 @@
-"""The long form: ``make overtaking``."""
+"""The long form: ``make campaign NAME=interleavings``."""
 
 import argparse
 import asyncio
@@ -8,7 +8,10 @@ import sys
 
 from tests.campaigns.interleavings.overtaking import run
 
-parser = argparse.ArgumentParser(description="Let another process commit inside random commands.")
+parser = argparse.ArgumentParser(
+    prog="make campaign NAME=interleavings ARGS=",
+    description="Let another process commit inside random commands.",
+)
 parser.add_argument("--seed", default=secrets.token_hex(3))
 parser.add_argument("--cases", type=int, default=500)
 options = parser.parse_args()

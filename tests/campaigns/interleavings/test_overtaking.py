@@ -1,4 +1,4 @@
-"""The short form of ``make overtaking``."""
+"""The short form of ``make campaign NAME=interleavings``."""
 
 import pytest
 

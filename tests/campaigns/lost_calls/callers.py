@@ -46,7 +46,7 @@ async def lost(store, folder, scenario):
     """What each lost call has left that no lost call leaves. Empty if all is well.
 
     A read that fails never reaches the store, so reads are failed on the memory store only. What the engine
-    does about a lost call is the same on every store, so others get a sample; `make faults` tries all.
+    does about a lost call is the same on every store, so others get a sample; the long form tries all.
     """
     found = {}
     sample = None if store == "memory" or os.environ.get("ALL_LOST_CALLS") else 1

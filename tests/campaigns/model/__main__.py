@@ -1,4 +1,4 @@
-"""The long run of the model: ``make model``, or ``python -m tests.campaigns.model --store sqlite --seed 7``.
+"""The long run of the model: ``make campaign NAME=model ARGS="--store sqlite --seed 7"``.
 
 Prints the seed and what was seen. Ends with 1 if a store diverged from the memory store, or if the
 run has not seen every command and every error code, and so proves less than it should.
@@ -40,7 +40,9 @@ def main() -> int:
 
 
 def arguments():
-    parser = argparse.ArgumentParser(prog="make model", description="Run the model against other stores.")
+    parser = argparse.ArgumentParser(
+        prog="make campaign NAME=model ARGS=", description="Run the model against other stores."
+    )
     parser.add_argument("--store", action="append", choices=sorted(STORES), help="all unless given")
     parser.add_argument("--steps", type=int, default=STEPS, help="how many for each store")
     parser.add_argument("--seed", default=secrets.token_hex(4), help="to see a run again")

@@ -1,4 +1,4 @@
-"""The long form of the races: ``make races``, or ``python -m tests.campaigns.races --rounds 500``.
+"""The long form of the races: ``make campaign NAME=races ARGS="--rounds 500"``.
 
 Processes contend behind a barrier on every store that processes can share. Ends with 1 if a round had
 fewer winners than must win, or more.
@@ -26,7 +26,9 @@ PLACES: dict[str, Callable[[str], str]] = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="make races", description="Let processes contend.")
+    parser = argparse.ArgumentParser(
+        prog="make campaign NAME=races ARGS=", description="Let processes contend."
+    )
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="for each store, all kinds together")
     parser.add_argument("--store", action="append", choices=list(PLACES), help="all unless given")
     options = parser.parse_args()

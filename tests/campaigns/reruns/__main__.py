@@ -1,4 +1,4 @@
-"""``make handlers``: run many generated handlers, and print those that differ when they run again."""
+"""Run many generated handlers, and print those that differ when they run again."""
 
 import argparse
 import asyncio
@@ -29,7 +29,7 @@ async def play(program, url, cache):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="make handlers ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make campaign NAME=reruns ARGS=", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--programs", type=int, default=1_000)
     parser.add_argument("--only", type=int, nargs="+", metavar="NUMBER")

@@ -1,4 +1,4 @@
-"""Generated handlers behave the same when they run again. ``make handlers`` runs many more."""
+"""Generated handlers behave the same when they run again. The long form runs many more."""
 
 import dataclasses
 

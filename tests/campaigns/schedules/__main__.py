@@ -1,4 +1,4 @@
-"""``make outages``: stop processes and move the clock at random, and print where a schedule is wrong."""
+"""Stop processes and move the clock at random, and print where a schedule is wrong."""
 
 import argparse
 import asyncio
@@ -25,7 +25,7 @@ async def play(history, url):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="make outages ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make campaign NAME=schedules ARGS=", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--histories", type=int, default=144)
     parser.add_argument("--only", type=int, nargs="+", metavar="NUMBER")

@@ -1,4 +1,4 @@
-"""Schedules run the times that a model predicts, through any outage. ``make outages`` runs many more."""
+"""Schedules run the times that a model predicts, through any outage. The long form runs many more."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""``make soak``: run every feature on real processes while they are disturbed, and judge a ledger.
+"""Run every feature on real processes while they are disturbed, and judge a ledger.
 
 The seed fixes the choices of the clients and the order of the disturbances, but not the timing.
 """
@@ -27,7 +27,7 @@ PLANTED_SECONDS, PLANTED_PATIENCE_S = 20, 45
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="make soak ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make campaign NAME=soak ARGS=", description=__doc__)
     parser.add_argument("--store", nargs="+", choices=STORES, default=STORES)
     parser.add_argument("--seconds", type=float, help="of disturbances on each store (600)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))

@@ -1,4 +1,4 @@
-"""``make doors``: send random inputs and options through every door, and print the cases that go wrong."""
+"""Send random inputs and options through every door, and print the cases that go wrong."""
 
 import argparse
 import asyncio
@@ -27,7 +27,7 @@ async def play(trial, url):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="make doors ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make campaign NAME=submissions ARGS=", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--cases", type=int, default=1_000)
     parser.add_argument("--only", type=int, nargs="+", metavar="NUMBER")

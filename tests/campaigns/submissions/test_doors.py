@@ -1,4 +1,4 @@
-"""A run has the right input and options, whichever way it got them. ``make doors`` tries many more cases."""
+"""A run has the right input and options, whichever way it got them. The long form tries many more cases."""
 
 import pytest
 
