@@ -81,6 +81,9 @@ class Trial:
         self.kept = []
         """Coroutines, so that no run has the addresses of the one before, as in another process."""
 
+    def __str__(self):
+        return f"{self.program}with the cache {self.cache}\n"
+
     async def play(self, url="memory://"):
         """Returns the faults."""
         with cache_options(self.cache, self.program.seed) as options:

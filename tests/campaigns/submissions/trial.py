@@ -58,6 +58,9 @@ class Trial:
         self.is_broken = case.correction is not None
         self.sibling_runs, self.approved = 0, []
 
+    def __str__(self):
+        return str(self.case)
+
     async def play(self, url="memory://"):
         """Return the faults."""
         self.codec = codec = {"codec": Encrypt({"only": bytes(32)})} if self.case.is_encrypted else {}
