@@ -15,6 +15,7 @@ from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.task.leases import engine as leased_engine
 from flowfabric.worker.dry_run import dry_run
 from tests.app.clients import explain
+from tests.support.polling import until
 from tests.support.simulations import on
 
 pytestmark = pytest.mark.slow
@@ -75,11 +76,6 @@ def ff(bucket):
 @pytest.fixture
 def impatient(monkeypatch):
     monkeypatch.setattr(leased_engine, "CODEC_PATIENCE_S", 0)
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.002)
 
 
 # A slow codec

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import pytest
 
 from flowfabric.cli import main
+from tests.support.polling import block_until
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -108,15 +108,6 @@ def shell(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytes
     return Shell(tmp_path, capsys)
 
 
-def until(condition: Callable[[], Any], seconds: float = 60) -> Any:
-    """Wait until a condition holds; its value is returned."""
-    deadline = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        time.sleep(0.01)
-    return found
-
-
 class WorkerProcess:
     """A ``flowfabric worker`` in a process of its own."""
 
@@ -132,7 +123,7 @@ class WorkerProcess:
                 stderr=log,
             )
         try:
-            until(lambda: " on sqlite " in self.log_text() or self.process.poll() is not None)
+            block_until(lambda: " on sqlite " in self.log_text() or self.process.poll() is not None)
         except BaseException:
             self.close()
             raise

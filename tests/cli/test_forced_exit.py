@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flowfabric.cli.exits import OK, TIMED_OUT
-from tests.cli.conftest import until
+from tests.support.polling import block_until
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 
@@ -58,7 +58,7 @@ def test_one_signal_ends_a_worker_whose_handler_does_not_let_go(shell, start_wor
     (shell.folder / "cli_app.py").write_text(APP)
     worker = start_worker("--drain-timeout", "100ms")
     shell.submit(kind)
-    until((shell.folder / "begun").exists)
+    block_until((shell.folder / "begun").exists)
     assert worker.stop() == code
     assert "exiting because the shutdown has passed its deadline" in worker.log_text()
 

@@ -13,9 +13,9 @@ import pytest
 
 from flowfabric.cli.exits import OK, REFUSED, STORE
 from flowfabric.stores.urls import store_exists
-from tests.cli.conftest import until
 from tests.cli.seeds import seed_of
 from tests.support import postgres, valkey
+from tests.support.polling import block_until
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
@@ -195,7 +195,7 @@ def test_a_worker_gets_the_seed_from_its_server_or_else_starts_with_a_warning(sh
     seed, address = seed_of(URL), f"127.0.0.1:{free_port()}"
     with subprocess.Popen([*MODULE, "server", "--url", URL, "--listen", address]) as server:
         try:
-            until(lambda: shell.run("keys", "list", url=f"http://{address}")[0] == OK)
+            block_until(lambda: shell.run("keys", "list", url=f"http://{address}")[0] == OK)
             start = Start(FF_URL=f"http://{address}")
             assert (start.has_seed(seed), start.imports) == (True, 1)
             write_app(UNANSWERED, url=f"http://{address}")

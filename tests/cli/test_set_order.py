@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from flowfabric import sync
-from tests.cli.conftest import until
+from tests.support.polling import block_until
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 
@@ -71,7 +71,7 @@ def test_every_item_of_a_set_is_sent_once_across_two_workers(shell, start_worker
     first = start_worker("--processes", "1")
     with sync.FlowFabric(shell.url) as ff:
         runs = [ff.submit("mail", shape) for shape in SHAPES]
-        until(lambda: all(run.state() == "suspended" for run in runs))
+        block_until(lambda: all(run.state() == "suspended" for run in runs))
         assert first.stop() == 0
         start_worker("--processes", "1")
         for run in runs:

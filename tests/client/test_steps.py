@@ -9,6 +9,7 @@ import pytest
 from flowfabric import FlowFabric, Task, errors, sync
 from flowfabric.contracts import ExplainExecutionArgs, ReadStepsArgs
 from flowfabric.engine.operations import steps
+from tests.support.polling import until
 from tests.support.simulations import everywhere, on, store_url
 
 
@@ -60,13 +61,6 @@ async def test_pages_of_steps_follow_each_other_when_results_are_large(ff, sim, 
     assert [int(step.result) for step in await run.steps(limit=3)] == [0, 1, 2]
     with pytest.raises(errors.InvalidInput):
         await run.steps("fastest")
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not (found := await condition()):
-            await asyncio.sleep(0.01)
-    return found
 
 
 @pytest.mark.realtime

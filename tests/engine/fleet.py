@@ -13,22 +13,16 @@ from flowfabric.server.settings import read_settings
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.testing import RecordingStore
 from tests.support import schemas, valkey
+from tests.support.polling import until
 from tests.support.ports import free_port
 
 NEVER = 10**6
-PATIENCE_S = 60
 STORES = {
     "sqlite": lambda path: SqliteStore(path, synchronous="NORMAL"),
     "postgres": schemas.store,
     "valkey": lambda path: valkey.server().store(path),
     "cluster": lambda path: valkey.cluster().store(path),
 }
-
-
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 class Fleet(AsyncExitStack):

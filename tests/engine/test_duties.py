@@ -17,9 +17,9 @@ from flowfabric.engine.engine import Engine
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, FaultyStore, RecordingStore
 from flowfabric.testing.harness import TTL_MS
+from tests.support.polling import until
 
 PROMOTER = next(duty for duty in DUTIES if duty.index == indexes.DUE_EXECUTION)
-PATIENCE_S = 60
 
 
 @pytest.fixture
@@ -145,13 +145,6 @@ async def test_a_duty_with_a_grace_waits_for_it(bed):
     assert await sweep(bed.engine, settler) == 0
     bed.clock.advance(settler.grace_ms)
     assert await sweep(bed.engine, settler) == 1
-
-
-async def until(condition):
-    """Wait for a condition, in real time."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not await condition():
-            await asyncio.sleep(0.005)
 
 
 @pytest.mark.realtime

@@ -1,7 +1,6 @@
 """Overlapping batches: none decides on records that another is writing, and each fails alone."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
@@ -17,6 +16,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
 from flowfabric.testing.conformance.flows import graph
 from flowfabric.testing.harness import LANE, NAMESPACE
+from tests.support.polling import until
 
 
 class HeldStore(RecordingStore):
@@ -63,12 +63,6 @@ async def bed(store):
         yield bed
         store.let_go()
         await bed.check()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0)
 
 
 async def turns() -> None:

@@ -9,7 +9,7 @@ from flowfabric.engine.duties import DutyRunner, timers
 from flowfabric.engine.duties.table import DUTIES
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed, RecordingStore
-from tests.worker.stage import until
+from tests.support.polling import until
 
 TIMERS = replace(next(duty for duty in DUTIES if duty.index == DUE_EXECUTION), interval_ms=3_600_000)
 

@@ -20,8 +20,8 @@ from flowfabric.integrations.django import asubmit, submit
 from flowfabric.integrations.django.backend import backend_of
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.django_project import configure, tenant
+from tests.support.polling import until
 from tests.support.postgres import Server, server
-from tests.worker.stage import until
 
 pytestmark = pytest.mark.server
 

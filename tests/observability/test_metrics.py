@@ -16,7 +16,8 @@ from flowfabric.observability.exporter import Exposed
 from flowfabric.observability.metrics import CLAIMS_MAX, NAMES_MAX, OTHER, Metrics, Names
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.stores import FaultyStore
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float | None:

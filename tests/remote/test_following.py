@@ -7,7 +7,8 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.server import Role, entry_for
 from flowfabric.server.settings import read_settings
-from tests.engine.fleet import PATIENCE_S, Fleet, until
+from tests.engine.fleet import Fleet
+from tests.support.polling import PATIENCE_S, until
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime, pytest.mark.slow]
 

@@ -17,8 +17,9 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.urls import store_for
 from tests.support import postgres, valkey
+from tests.support.polling import until
 from tests.support.ports import free_port
-from tests.worker.stage import until, until_state, working
+from tests.worker.stage import until_state, working
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime]
 

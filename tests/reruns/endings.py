@@ -9,7 +9,8 @@ from flowfabric import Depends, Task
 from flowfabric.contracts.states import PublicState
 from flowfabric.task.base import runtime_of
 from flowfabric.task.journal import waits
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 ENDINGS = ("suspended", "handed over", "held back")
 

@@ -16,7 +16,8 @@ from sentry_sdk.transport import Transport
 
 from flowfabric import FlowFabric, Task
 from flowfabric.reruns import hook_checks
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 pytestmark = pytest.mark.library
 

@@ -11,7 +11,8 @@ import pytest
 
 from flowfabric import Depends, Task
 from tests.reruns.endings import Observed, tick
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 POOL = """
 import asyncio

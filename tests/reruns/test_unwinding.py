@@ -12,7 +12,8 @@ from flowfabric.reruns import unwinding
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.lease import Stop
 from tests.reruns.endings import Ending, Observed, tick
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 
 async def names_in(app, run):

@@ -20,8 +20,8 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.stores.urls import store_for
 from tests.server.conftest import CREATION, EXECUTION
+from tests.support.polling import until
 from tests.support.ports import free_port
-from tests.worker.stage import until
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.realtime]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -16,6 +16,7 @@ from flowfabric.server.auth import Principal
 from flowfabric.server.permits import ConcurrencyLimit, Tenant
 from flowfabric.server.problems import Refused
 from tests.server.live import Follower
+from tests.support.polling import until
 
 NOISY, QUIET, SECOND, FREE = "token-n", "token-q", "token-s", "token-f"
 TOKENS = (
@@ -195,12 +196,6 @@ def waits_taken(service: Service, namespace: str) -> Iterator[None]:
             permit.wait()
             stack.callback(permit.release)
         yield
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0)
 
 
 class TestPools:

@@ -8,6 +8,7 @@ import pytest
 from flowfabric.server import Role, auth, entry_for, tokens_file
 from flowfabric.server.auth import Grant, Tokens, read_tokens
 from flowfabric.server.tokens_file import TokensFile
+from tests.support.polling import until
 
 pytestmark = pytest.mark.realtime
 
@@ -18,12 +19,6 @@ def text_of(*names):
     return "".join(
         f'[[token]]\nname = "{name}"\nsha256 = "{entry_for(name, name, [], None).sha256}"\n' for name in names
     )
-
-
-async def until(condition):
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 class Followed:

@@ -11,7 +11,8 @@ from flowfabric.contracts.flows import AddEdgesArgs, AddExecutionToFlowArgs, Cre
 from flowfabric.contracts.ids import flow_partition
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
-from tests.worker.stage import store_of, until, working
+from tests.support.polling import until
+from tests.worker.stage import store_of, working
 
 
 async def in_order(app: FlowFabric, *kinds: str) -> list[str]:

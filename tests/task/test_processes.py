@@ -24,10 +24,10 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.observability.logs import JsonLines
 from flowfabric.task.leases.lease import Stop
 from flowfabric.task.processes import ProcessPool
-from tests.cli.conftest import until as wait_until
+from tests.support.polling import block_until, until
 from tests.support.simulations import on
 from tests.worker import computing, rounding
-from tests.worker.stage import ended, until, working
+from tests.worker.stage import ended, working
 
 pytestmark = pytest.mark.slow
 
@@ -185,7 +185,7 @@ asyncio.run(main())
         assert worker.stderr.readline() == b"busy\n"
         [sleeping] = [one for one in psutil.Process(worker.pid).children() if one.children()]
         worker.kill()
-        assert wait_until(lambda: has_ended(sleeping))
+        assert block_until(lambda: has_ended(sleeping))
 
 
 def has_ended(process):

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -14,6 +14,7 @@ from flowfabric.engine.engine import Engine
 from flowfabric.stores.base import Store
 from flowfabric.testing import ManualClock
 from flowfabric.worker import Worker
+from tests.support.polling import until
 
 PATIENCE_S = 60.0
 
@@ -64,20 +65,6 @@ async def ended(run: Run[Any]) -> RunView:
     """How the run ended."""
     async with asyncio.timeout(PATIENCE_S):
         return await run.wait()
-
-
-async def until(condition: Callable[[], Any | Awaitable[Any]]) -> Any:
-    """Wait until the condition holds. Returns what it gave."""
-    pause_s = 0.002
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            found = condition()
-            if asyncio.iscoroutine(found):
-                found = await found
-            if found:
-                return found
-            await asyncio.sleep(pause_s)
-            pause_s = min(1.2 * pause_s, 0.02)  # other processes need the cores to start
 
 
 async def until_state(run: Run[Any], state: PublicState) -> None:

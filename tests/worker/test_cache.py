@@ -12,9 +12,10 @@ from flowfabric.core.indexes import JOURNAL, index_scope
 from flowfabric.core.records import JournalRecord, Suspension, key_for
 from flowfabric.stores.memory import MemoryStore
 from tests.support.caches import EVERY_RUN
+from tests.support.polling import until
 from tests.support.simulations import everywhere
 from tests.worker.chats import STYLES, chat_on
-from tests.worker.stage import until, until_state, working
+from tests.worker.stage import until_state, working
 
 
 def count_entries(engine, read):

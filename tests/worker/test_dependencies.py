@@ -13,8 +13,8 @@ import pytest
 
 from flowfabric import Depends, RunFailed, SyncTask, Task
 from flowfabric.errors import InvalidInput
+from tests.support.polling import until
 from tests.worker.providers import logged
-from tests.worker.stage import until
 
 if TYPE_CHECKING:
     from decimal import Decimal

@@ -11,7 +11,8 @@ import uvloop
 from flowfabric import FlowFabric, Task
 from flowfabric.util import threads
 from flowfabric.worker.executor import THREADS_PER_RUN, install_executor
-from tests.worker.stage import PATIENCE_S, until, working
+from tests.support.polling import until
+from tests.worker.stage import PATIENCE_S, working
 
 SLOTS = 40
 """More than the event loop's own pool has threads on any machine."""

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from tests.cli.conftest import until
 from tests.support import postgres, valkey
+from tests.support.polling import block_until
 from tests.support.ports import free_port
 from tests.worker.stage import PATIENCE_S
 
@@ -165,4 +165,4 @@ def wait_for_port(address):
         with socket.socket() as probe:
             return probe.connect_ex((host, int(port))) == 0
 
-    until(is_open)
+    block_until(is_open)

@@ -12,9 +12,10 @@ import pytest
 from flowfabric import Depends, FlowFabric, SyncTask, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
 from tests.support import postgres, valkey
+from tests.support.polling import until
 from tests.support.ports import free_port
 from tests.worker.silence import Gate, SilentStore
-from tests.worker.stage import PATIENCE_S, in_started_thread, until
+from tests.worker.stage import PATIENCE_S, in_started_thread
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime, pytest.mark.slow]
 

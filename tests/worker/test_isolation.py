@@ -8,7 +8,8 @@ import pytest
 from flowfabric import FlowFabric, Run, Task
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseMarkNotNeeded, MarkLeaseExpiredArgs
 from flowfabric.worker import isolation
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 
 async def lose(app: FlowFabric, run: Run[Any]) -> None:

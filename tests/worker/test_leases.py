@@ -25,7 +25,8 @@ from flowfabric.testing import FaultyStore, ManualClock, RecordingStore
 from flowfabric.testing.stores import StoreAround
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.watchdog import Watchdog
-from tests.worker.stage import ended, stop_clock, store_of, until, until_state, working
+from tests.support.polling import until
+from tests.worker.stage import ended, stop_clock, store_of, until_state, working
 
 SHORT_MS = 300
 KEPT_MS = 1_500

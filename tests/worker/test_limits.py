@@ -7,7 +7,8 @@ import pytest
 from flowfabric import Task, errors
 from flowfabric.contracts.states import PublicState
 from flowfabric.worker import limits
-from tests.worker.stage import PATIENCE_S, until
+from tests.support.polling import until
+from tests.worker.stage import PATIENCE_S
 
 
 async def finish(worker):

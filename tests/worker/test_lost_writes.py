@@ -17,7 +17,8 @@ from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.stores.memory import MemoryStore
 from tests.engine.losses import losing
 from tests.support.caches import EVERY_RUN
-from tests.worker.stage import ended, until, until_state, working
+from tests.support.polling import until
+from tests.worker.stage import ended, until_state, working
 
 TOKEN = "token-of-the-tests"
 LONG_LEASE = {"lease_ttl_ms": 3_600_000}

@@ -23,7 +23,8 @@ from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.task.leases import engine as leased_engine
 from flowfabric.task.leases import outages
 from flowfabric.testing.stores import StoreAround
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 FAMILIES_OF_ANSWERS = (
     errors.InvalidInput,

@@ -7,9 +7,10 @@ import signal
 import pytest
 
 from flowfabric import Depends, FlowFabric, Task
+from tests.support.polling import until
 from tests.support.simulations import everywhere
 from tests.worker import computing
-from tests.worker.stage import PATIENCE_S, ended, until, working
+from tests.worker.stage import PATIENCE_S, ended, working
 
 pytestmark = pytest.mark.subprocess
 

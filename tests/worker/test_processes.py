@@ -19,7 +19,8 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.testing import dump
 from tests.support import valkey
-from tests.worker.stage import ended, store_of, until
+from tests.support.polling import until
+from tests.worker.stage import ended, store_of
 
 pytestmark = pytest.mark.realtime
 

@@ -12,8 +12,9 @@ from flowfabric.contracts.quotas import ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.indexes import DUE_PENDING_RELEASE
 from flowfabric.testing import ManualClock
+from tests.support.polling import until
 from tests.support.simulations import on
-from tests.worker.stage import ended, store_of, until, until_state, working
+from tests.worker.stage import ended, store_of, until_state, working
 
 TTL_MS = 120
 RETRIED_TTL_MS = 1_500

@@ -10,7 +10,8 @@ from flowfabric.contracts.workers import ListWorkersArgs, MarkWorkerDeadArgs, Wo
 from flowfabric.errors import StoreUnreachable
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 SHORT_MS = 60
 

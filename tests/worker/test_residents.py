@@ -12,8 +12,8 @@ from flowfabric import Depends, FlowFabric, SignalTimeout, Task, errors
 from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from tests.support.caches import EVERY_RUN
+from tests.support.polling import until
 from tests.support.simulations import everywhere
-from tests.worker.stage import until
 
 HOUR = 3_600
 

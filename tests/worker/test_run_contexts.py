@@ -12,7 +12,8 @@ from sentry_sdk.transport import Transport
 
 from flowfabric import Depends, Failure, FlowFabric, SyncTask, Task
 from flowfabric.contracts.states import PublicState
-from tests.worker.stage import PATIENCE_S, until, until_state, working
+from tests.support.polling import until
+from tests.worker.stage import PATIENCE_S, until_state, working
 
 pytestmark = pytest.mark.library
 

@@ -15,7 +15,8 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.errors import JournalMismatch, StoreReplaced
 from flowfabric.task import SyncTask, Task
 from flowfabric.worker.failures import category_of, describe
-from tests.worker.stage import run_once, store_of, until, work_once
+from tests.support.polling import until
+from tests.worker.stage import run_once, store_of, work_once
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 

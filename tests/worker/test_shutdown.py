@@ -10,8 +10,9 @@ from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.remote import HttpEngine
+from tests.support.polling import until
 from tests.worker.silence import Gate, SilentStore
-from tests.worker.stage import PATIENCE_S, until
+from tests.worker.stage import PATIENCE_S
 
 
 @pytest.fixture

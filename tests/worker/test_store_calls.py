@@ -19,7 +19,8 @@ from flowfabric.testing.stores import StoreAround
 from tests.support import postgres, valkey
 from tests.support.backends import backend_params
 from tests.support.caches import EVERY_RUN
-from tests.worker.stage import until, until_state, working
+from tests.support.polling import until
+from tests.worker.stage import until_state, working
 
 ROUNDS = 8
 NEXT = "next round"

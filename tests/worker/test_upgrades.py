@@ -7,7 +7,8 @@ import pytest
 from flowfabric import FlowFabric, errors
 from flowfabric.engine.notifications import watches
 from flowfabric.stores.memory import MemoryStore
-from tests.worker.stage import PATIENCE_S, until
+from tests.support.polling import until
+from tests.worker.stage import PATIENCE_S
 
 
 class Upgradable(MemoryStore):

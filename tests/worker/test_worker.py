@@ -16,7 +16,8 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.worker import WorkerOptions
 from flowfabric.worker.worker import RUNS_PER_SLOT
-from tests.worker.stage import ended, stop_clock, until, until_state, working
+from tests.support.polling import until
+from tests.worker.stage import ended, stop_clock, until_state, working
 
 HOUR_MS = 3_600_000
 

@@ -7,8 +7,9 @@ from flowfabric.core.records import Execution, key_for
 from tests.campaigns.failover.recovery import until_reachable
 from tests.campaigns.failover.rounds import SHARDS
 from tests.support.caches import EVERY_RUN
+from tests.support.polling import until
 from tests.worker.chats import STYLES, chat_on
-from tests.worker.stage import until, working
+from tests.worker.stage import working
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]
 

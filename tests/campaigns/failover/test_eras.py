@@ -10,7 +10,8 @@ from flowfabric import FlowFabric, Task
 from flowfabric.core.records import LeaseWrites
 from tests.campaigns.failover.losses import LOSSES
 from tests.campaigns.failover.recovery import until_reachable
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 

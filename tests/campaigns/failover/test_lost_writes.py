@@ -9,7 +9,8 @@ from flowfabric import FlowFabric, Task
 from flowfabric.core.records import Execution, key_for
 from tests.campaigns.failover.recovery import until_reachable
 from tests.campaigns.failover.rounds import SHARDS
-from tests.worker.stage import until, working
+from tests.support.polling import until
+from tests.worker.stage import working
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]
 

@@ -11,7 +11,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
@@ -20,6 +19,7 @@ from pathlib import Path
 from tests.campaigns.soak import ledger
 from tests.campaigns.soak.app import RETENTION_S
 from tests.campaigns.soak.cases import CLIENTS
+from tests.support.polling import until
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[3]
@@ -78,7 +78,7 @@ class Process:
     async def end(self, how, timeout_s):
         """Send a signal, and return the exit code, or None if the process still runs after the timeout."""
         self.popen.send_signal(how)
-        await until(lambda: not self.runs, timeout_s)
+        await poll_for(lambda: not self.runs, timeout_s)
         return self.popen.returncode
 
     def kill(self):
@@ -182,7 +182,7 @@ class Deployment:
         return process.popen.pid in (self._opened if process.role in WORKERS else self._ready)
 
     async def until_ready(self, process):
-        await until(lambda: self.look() or not process.runs or self.is_ready(process), START_TIMEOUT_S)
+        await poll_for(lambda: self.look() or not process.runs or self.is_ready(process), START_TIMEOUT_S)
         return self.is_ready(process)
 
     def look(self):
@@ -225,12 +225,12 @@ class Deployment:
             self.store_server.remove()
 
 
-async def until(condition, timeout_s):
-    """Poll a condition, and return its last value."""
-    deadline = time.monotonic() + timeout_s
-    while not (value := condition()) and time.monotonic() < deadline:
-        await asyncio.sleep(LOOK_S)
-    return value
+async def poll_for(condition, timeout_s):
+    """Return the first true value of a condition, or its value when the time is up."""
+    try:
+        return await until(condition, timeout_s=timeout_s)
+    except TimeoutError:
+        return condition()
 
 
 def _is_answering(port):

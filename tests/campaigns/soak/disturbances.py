@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 from tests.campaigns.soak import ledger
 from tests.campaigns.soak.cases import STORES
-from tests.campaigns.soak.deployment import LEASE_S, until
+from tests.campaigns.soak.deployment import LEASE_S, poll_for
 
 GAP_S = (2, 5)
 AIM_S = 10
@@ -88,7 +88,7 @@ async def busy_worker(deployment, draw):
                 return worker
         return None
 
-    return await until(lambda: find(workers[:1]), 2) or await until(lambda: find(workers), AIM_S)
+    return await poll_for(lambda: find(workers[:1]), 2) or await poll_for(lambda: find(workers), AIM_S)
 
 
 async def terminate(process):
@@ -121,7 +121,7 @@ async def stop_worker(deployment, draw):
         worker.popen.send_signal(signal.SIGSTOP)
         since = time.monotonic()
         await asyncio.sleep(LEASE_S + draw.random())
-        has_hit = await until(is_superseded, 2 * LEASE_S)
+        has_hit = await poll_for(is_superseded, 2 * LEASE_S)
         worker.popen.send_signal(signal.SIGCONT)
         ledger.write("continued", stopped=since)
     return has_hit
@@ -138,7 +138,7 @@ async def drain_worker(deployment, draw):
 
 async def end_server(deployment, draw, *, kill):
     server = deployment.processes["server"]
-    if not await until(lambda: not server.is_disturbed and deployment.is_ready(server), AIM_S):
+    if not await poll_for(lambda: not server.is_disturbed and deployment.is_ready(server), AIM_S):
         return False
     with holding(server):
         if kill:
@@ -161,7 +161,7 @@ async def restart_server(deployment, draw):
 
 async def end_store(deployment, draw, *how):
     """The store stays away for a moment, or for longer than a lease."""
-    if not await until(lambda: not deployment.is_store_disturbed, AIM_S):
+    if not await poll_for(lambda: not deployment.is_store_disturbed, AIM_S):
         return False
     deployment.is_store_disturbed = True
     deployment.store_server.stop(*how)
@@ -184,7 +184,7 @@ async def restart_store(deployment, draw):
 async def drop_connections(deployment, relay):
     count = len(deployment.drops)
     deployment.processes[relay].popen.send_signal(signal.SIGUSR1)
-    drops = await until(lambda: [one for one in deployment.drops[count:] if one.role == relay], AIM_S)
+    drops = await poll_for(lambda: [one for one in deployment.drops[count:] if one.role == relay], AIM_S)
     return any(one.connections for one in drops)
 
 

@@ -11,7 +11,7 @@ from flowfabric.core.records import Payload, key_for
 from flowfabric.stores.base import Change, Commit
 from tests.campaigns.soak import ledger
 from tests.campaigns.soak.cases import outcome_of
-from tests.campaigns.soak.deployment import until
+from tests.campaigns.soak.deployment import poll_for
 from tests.campaigns.soak.disturbances import disturb, disturbances_for, terminate
 
 READS_AT_ONCE = 50
@@ -28,7 +28,7 @@ async def soak(deployment, *, seconds, seed, patience_s, plant):
         await asyncio.gather(*(_end_client(client, patience_s) for client in deployment.clients))
         await _wait_for_open_runs(deployment.store_url, max(deadline, time.monotonic() + patience_s / 4))
         servers = [*deployment.workers, deployment.processes["server"]]
-        await until(lambda: all(map(deployment.is_ready, servers)), patience_s)
+        await poll_for(lambda: all(map(deployment.is_ready, servers)), patience_s)
         supervisor.cancel()
     await asyncio.gather(*map(terminate, deployment.workers))
     await terminate(deployment.processes["server"])

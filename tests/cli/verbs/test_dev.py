@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from flowfabric.cli.reloader import source_files
-from tests.cli.conftest import until
+from tests.support.polling import block_until
 from tests.support.ports import free_port
 
 APP = "from flowfabric import FlowFabric\nff = FlowFabric()\n"
@@ -43,9 +43,9 @@ def dev(shell):
 
 def greet(shell):
     execution_id = shell.submit("greet", "Ada")
-    until(lambda: shell.state(execution_id) == "suspended")
+    block_until(lambda: shell.state(execution_id) == "suspended")
     shell.out("approve", execution_id)
-    until(lambda: shell.state(execution_id) == "completed")
+    block_until(lambda: shell.state(execution_id) == "completed")
     return shell.out("show", execution_id)
 
 
@@ -59,7 +59,7 @@ def test_dev_runs_the_last_saved_code_and_outlives_broken_code(shell, dev):
     assert "Hello, Ada!" in greet(shell)
 
     app.write_text(code + "def (")
-    until(lambda: "when you save a file" in log.read_text())
+    block_until(lambda: "when you save a file" in log.read_text())
     assert "SyntaxError" in log.read_text()
     assert httpx.get(dev.address, follow_redirects=True, timeout=60).status_code == 200
 

@@ -15,7 +15,8 @@ import pytest
 
 from flowfabric.cli.verbs.worker import SURVIVES
 from flowfabric.stores.sqlite.filesystem import IN_MEMORY, file_system_of
-from tests.cli.conftest import ROOT, Shell, WorkerProcess, until
+from tests.cli.conftest import ROOT, Shell, WorkerProcess
+from tests.support.polling import block_until
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.realtime, pytest.mark.slow]
 
@@ -24,7 +25,7 @@ StartWorker = Callable[..., WorkerProcess]
 
 def open_waitpoint(shell: Shell, execution_id: str) -> dict[str, Any]:
     """The waitpoint of an execution, once it waits there."""
-    until(lambda: shell.state(execution_id) == "suspended")
+    block_until(lambda: shell.state(execution_id) == "suspended")
     [waitpoint] = shell.json("show", execution_id)["waitpoints"]
     found: dict[str, Any] = waitpoint
     return found
@@ -38,7 +39,7 @@ def test_a_worker_logs_its_store_runs_waiting_work_and_drains(
     assert f"durability {level} ({SURVIVES[level]})" in worker.log_text()
     greeted = shell.out("submit", "greet", '"ada"', "--wait", "--timeout", "20s")
     running = shell.submit("last", 1.0, "--lane", "slow")
-    until(lambda: shell.state(running) == "active")
+    block_until(lambda: shell.state(running) == "active")
     assert worker.stop() == 0
     assert greeted == '"hello ada"'
     assert shell.state(running) == "completed"
@@ -57,7 +58,7 @@ def test_a_worker_answers_for_its_metrics_at_an_address_of_its_own(
     start_worker("--metrics-listen", address, "--log-format", "json")
     assert shell.out("submit", "greet", '"ada"', "--wait", "--timeout", "20s") == '"hello ada"'
     ended = 'ff_attempt_outcome_total{lane="default",outcome="ok"} 1.0'
-    told = until(lambda: ended in (text := httpx.get(f"http://{address}/metrics").text) and text)
+    told = block_until(lambda: ended in (text := httpx.get(f"http://{address}/metrics").text) and text)
     assert 'ff_workers{state="live"} 1.0' in told
     assert "ff_lease_renewal_total" in told
 
@@ -65,7 +66,7 @@ def test_a_worker_answers_for_its_metrics_at_an_address_of_its_own(
 def test_a_worker_that_may_not_wait_gives_its_work_back(shell: Shell, start_worker: StartWorker) -> None:
     worker = start_worker("--drain-timeout", "100ms")
     running = shell.submit("last", 60, "--lane", "slow")
-    until(lambda: shell.state(running) == "active")
+    block_until(lambda: shell.state(running) == "active")
     assert worker.stop(signal.SIGINT) == 0
     shown = shell.json("show", running)
     assert shown["execution"]["public_state"] in ("waiting", "delayed")
@@ -78,14 +79,14 @@ def test_the_work_of_a_killed_worker_goes_on_when_it_is_marked_as_dead(
 ) -> None:
     killed = start_worker("--lease-ttl", "1h", "--capabilities", "gpu")
     running = shell.submit("last", 0.5, "--lane", "slow")
-    until(lambda: shell.state(running) == "active")
-    [worker] = until(lambda: shell.json("workers", "list")["workers"])
+    block_until(lambda: shell.state(running) == "active")
+    [worker] = block_until(lambda: shell.json("workers", "list")["workers"])
     assert (worker["capabilities"], worker["held_leases"], worker["alive"]) == (["gpu"], 1, True)
     killed.stop(signal.SIGKILL)
     marked = shell.out("workers", "dead", worker["worker_instance_id"])
     assert marked.endswith("1 leases were revoked")
     start_worker()
-    until(lambda: shell.state(running) == "completed")
+    block_until(lambda: shell.state(running) == "completed")
     assert shell.json("show", running)["run"]["total_attempt_count"] == 2
 
 
@@ -93,9 +94,9 @@ def test_the_work_of_a_killed_worker_goes_on_when_it_is_marked_as_dead(
 def test_a_second_signal_ends_the_worker_at_once(shell: Shell, start_worker: StartWorker, kind: str) -> None:
     worker = start_worker("--lease-ttl", "1h")
     running = shell.submit(kind, 60, "--lane", "slow")
-    until(lambda: shell.state(running) == "active")
+    block_until(lambda: shell.state(running) == "active")
     worker.process.send_signal(signal.SIGTERM)
-    until(lambda: "draining" in worker.log_text())
+    block_until(lambda: "draining" in worker.log_text())
     assert worker.stop() == 130
     assert "Traceback" not in worker.log_text()
     assert shell.state(running) == "waiting"
@@ -104,9 +105,9 @@ def test_a_second_signal_ends_the_worker_at_once(shell: Shell, start_worker: Sta
 def test_a_second_signal_does_not_cut_a_hand_over_short(shell: Shell, start_worker: StartWorker) -> None:
     worker = start_worker("--lease-ttl", "1h", "--drain-timeout", "100ms")
     running = shell.submit("hang", 60, "--lane", "slow")
-    until(lambda: shell.state(running) == "active")
+    block_until(lambda: shell.state(running) == "active")
     worker.process.send_signal(signal.SIGTERM)
-    until(lambda: "is stopped: hand_over" in worker.log_text())
+    block_until(lambda: "is stopped: hand_over" in worker.log_text())
     worker.stop()
     assert shell.state(running) == "waiting"
 
@@ -117,7 +118,7 @@ def test_a_handler_that_hangs_in_a_thread_does_not_keep_the_worker(
 ) -> None:
     worker = start_worker("--drain-timeout", "100ms")
     running = shell.submit(kind, 60, "--lane", "slow")
-    until(lambda: shell.state(running) == "active")
+    block_until(lambda: shell.state(running) == "active")
     assert worker.stop() == 0
     assert "handlers hang in 1 thread(s)" in worker.log_text()
     shown = shell.json("show", running)
@@ -159,7 +160,7 @@ def test_an_operator_answers_a_waiting_execution(shell: Shell, start_worker: Sta
     assert "Waiting for the signal 'approval'" in shell.out("show", execution_id)
     accepted = shell.json("approve", execution_id, "--as", "grace", "--payload", '{"approved": false}')
     assert accepted["Accepted"]["effect"] == "resume_condition_satisfied"
-    until(lambda: shell.state(execution_id) == "completed")
+    block_until(lambda: shell.state(execution_id) == "completed")
     assert shell.json("show", execution_id)["run"]["result_json"] == {
         "name": "ada",
         "answer": {"approved": False},
@@ -183,7 +184,7 @@ def test_a_token_signals_without_any_look_up_and_a_forged_one_changes_nothing(
     assert shell.state(execution_id) == "suspended"
     accepted = shell.json(*signal_to, "--token", token, "--payload", "5")
     assert accepted["Accepted"]["effect"] == "resume_condition_satisfied"
-    until(lambda: shell.state(execution_id) == "completed")
+    block_until(lambda: shell.state(execution_id) == "completed")
     assert shell.json("show", execution_id)["run"]["result_json"]["answer"] == 5
 
 
@@ -221,7 +222,7 @@ def test_a_worker_whose_file_was_replaced_ends_to_be_started_again(
 ) -> None:
     execution_id = shell.submit("last", 3_600, "--lane", "slow")
     worker = start_worker()
-    until(lambda: shell.state(execution_id) == "active")
+    block_until(lambda: shell.state(execution_id) == "active")
     shell.out("backup", "copy.db")
     (shell.folder / "copy.db").rename(shell.folder / "work.db")
     assert worker.process.wait(timeout=60) == 3

@@ -13,7 +13,7 @@ from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.parked import ParkedCommands
 from flowfabric.worker import declarations, registration
 from tests.client.transactions.parties import place_for
-from tests.engine.fleet import until
+from tests.support.polling import until
 from tests.worker.stage import stop_clock
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]

@@ -10,9 +10,9 @@ from flowfabric.engine.claims import roster
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from tests.engine.claims.turns import is_idle, knows, rank, registration
-from tests.engine.fleet import NEVER, Fleet, until
+from tests.engine.fleet import NEVER, Fleet
 from tests.support.caches import EVERY_RUN
-from tests.worker import stage
+from tests.support.polling import until
 from tests.worker.stage import until_state
 
 
@@ -71,7 +71,7 @@ async def promoted_until_done(ff, run):
         await ff.engine.execute(PromoteDelayedArgs(execution_id=run.execution_id))
         return await run.state() is PublicState.COMPLETED
 
-    await stage.until(is_done)
+    await until(is_done)
 
 
 async def waiting_on_one_of_two(fleet):

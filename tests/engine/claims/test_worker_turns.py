@@ -18,8 +18,9 @@ from flowfabric.stores.notifications import queue_digest
 from flowfabric.testing import Bed, FaultyStore
 from flowfabric.testing.harness import LANE, NAMESPACE
 from tests.engine.claims.turns import is_idle, knows, rank, registration
-from tests.engine.fleet import NEVER, PATIENCE_S, STORES, Fleet, heard_by, until
+from tests.engine.fleet import NEVER, STORES, Fleet, heard_by
 from tests.engine.locking import LockingStore
+from tests.support.polling import PATIENCE_S, until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

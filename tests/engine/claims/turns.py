@@ -5,7 +5,7 @@ import asyncio
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.claims import roster
 from flowfabric.testing.harness import LANE, NAMESPACE
-from tests.engine.fleet import PATIENCE_S
+from tests.support.polling import PATIENCE_S
 
 
 def registration(name, **fields):

@@ -14,8 +14,9 @@ from flowfabric.engine.notifications.notifier import POLL_MS_MAX, Notifier, Subs
 from flowfabric.engine.notifications.topics import CLAIMABLE, FOREIGN, REMOTE_WORKERS
 from flowfabric.remote.changes import ChangePolls
 from flowfabric.stores import notifications
-from tests.engine.fleet import PATIENCE_S, STORES, Fleet, heard_by, until
+from tests.engine.fleet import STORES, Fleet, heard_by
 from tests.support import postgres
+from tests.support.polling import PATIENCE_S, until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

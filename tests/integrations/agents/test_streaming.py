@@ -15,7 +15,8 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.task.integration import FRAME_CHARS_MAX
 from flowfabric.testing import simulate
 from flowfabric.testing.stores import FaultyStore
-from tests.worker.stage import ended, until, working
+from tests.support.polling import until
+from tests.worker.stage import ended, working
 
 pytestmark = [pytest.mark.library, pytest.mark.slow]
 

@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import httpx
 
 from tests.project.docs.pages import blocks
 from tests.project.tree import ROOT
+from tests.support.polling import block_until
 
 PATIENCE_S = 60
 FOREIGN = re.compile(r"(FF|AWS|OPENAI|CHAT)_.*|.*_proxy", re.IGNORECASE)
@@ -82,10 +82,9 @@ class Terminal:
 
 def eventually(condition):
     """Return the condition's first true value. A server that does not listen yet counts as false."""
-    deadline = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline:
+
+    def value():
         with suppress(httpx.ConnectError):
-            if value := condition():
-                return value
-        time.sleep(0.05)
-    raise TimeoutError(f"the condition did not hold within {PATIENCE_S} seconds")
+            return condition()
+
+    return block_until(value)

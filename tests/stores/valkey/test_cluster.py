@@ -34,7 +34,8 @@ from tests.stores.builders import (
     record_of,
     version_of,
 )
-from tests.support.valkey import Cluster, Server, cluster, server, wait_until
+from tests.support.polling import block_until
+from tests.support.valkey import Cluster, Server, cluster, server
 
 SHARDS = 4
 OpenStore = Callable[..., Awaitable[ValkeyStore]]
@@ -553,7 +554,7 @@ class TestChange:
             await store.commit(commit(changes=[Change(record.key, 0, record)], events=[event()]))
         assert await store.last_event() == len(records)
         replicated.primaries[0].stop(signal.SIGKILL)
-        wait_until(
+        block_until(
             lambda: (
                 sum(b"role:master" in one.ask_all("INFO", "replication") for one in running(replicated)) == 3
             ),

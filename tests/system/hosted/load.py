@@ -7,6 +7,7 @@ import itertools
 from flowfabric import FlowFabric, Task, errors
 from flowfabric.audit import audit
 from flowfabric.engine.outages import may_pass
+from tests.support.polling import until
 
 PATIENCE_S = 60
 RUNS_PER_PHASE = 30
@@ -22,12 +23,6 @@ async def patiently(call):
                 if not may_pass(error):
                     raise
             await asyncio.sleep(0.05)
-
-
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 async def double(task: Task, number: int) -> int:

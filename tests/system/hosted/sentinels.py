@@ -2,9 +2,9 @@
 
 from contextlib import suppress
 
+from tests.support.polling import block_until, until
 from tests.support.ports import free_port
-from tests.support.valkey import Sentinel, Server, wait_until
-from tests.system.hosted.load import until
+from tests.support.valkey import Sentinel, Server
 
 LOGIN = {"requirepass": "data-word", "masterauth": "data-word"}
 
@@ -18,7 +18,7 @@ class Group:
         self.replicas = [
             self._own(Server(port=str(free_port()), replicaof=f"127.0.0.1 {port}", **LOGIN)) for _ in range(2)
         ]
-        wait_until(lambda: self.primary.ask("WAIT", "2", "100") == b":2", "the replicas did not follow")
+        block_until(lambda: self.primary.ask("WAIT", "2", "100") == b":2", "the replicas did not follow")
         lines = (
             f"sentinel monitor main 127.0.0.1 {port} 2",
             "sentinel auth-pass main data-word",
@@ -26,7 +26,7 @@ class Group:
             "sentinel failover-timeout main 5000",
         )
         self.sentinels = [self._own(Sentinel(*lines, password="sentinel-word")) for _ in range(3)]
-        wait_until(lambda: all(map(self._knows_all, self.sentinels)), "the Sentinels did not meet")
+        block_until(lambda: all(map(self._knows_all, self.sentinels)), "the Sentinels did not meet")
 
     def _own(self, server):
         self._stack.callback(server.remove)

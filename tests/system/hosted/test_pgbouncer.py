@@ -15,9 +15,9 @@ from flowfabric.stores.base import Change, Conflict
 from flowfabric.stores.urls import apply_migrations, pending_migrations, store_for
 from tests.stores.builders import commit, counter, creation, increment, record_of, version_of
 from tests.support import postgres
+from tests.support.polling import block_until
 from tests.support.ports import free_port
 from tests.support.servers import CannotStart
-from tests.support.valkey import wait_until
 from tests.system.hosted.load import double, patiently, under_load
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
@@ -52,7 +52,7 @@ def pooler(primary):
             file.write_text(f"[databases]\n{database}\n[pgbouncer]\n{lines}")
             process = stack.enter_context(subprocess.Popen([program, "-q", file], **postgres._account()))
             stack.callback(process.kill)
-            wait_until(lambda: accepts(process, port), "PgBouncer does not answer")
+            block_until(lambda: accepts(process, port), "PgBouncer does not answer")
             return f"postgresql://postgres:s3cret@127.0.0.1:{port}/postgres?durability=D1"
 
         yield start

@@ -7,6 +7,7 @@ import pytest
 
 from tests.stores.builders import commit, event
 from tests.support import postgres, valkey
+from tests.support.polling import block_until
 from tests.system.hosted.load import patiently, under_load
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
@@ -58,7 +59,7 @@ async def test_valkey_reuses_no_number_when_a_second_failover_loses_the_first_le
         for _ in range(2):
             replicas.append(valkey.Server(replicaof=f"127.0.0.1 {port}"))
             stack.callback(replicas[-1].remove)
-        valkey.wait_until(lambda: first.ask("WAIT", "2", "100") == b":2", "the replicas did not follow")
+        block_until(lambda: first.ask("WAIT", "2", "100") == b":2", "the replicas did not follow")
         store = first.store(tmp_path, replicas=2)
         await store.open()
         await numbers_of_a_commit(store)

@@ -11,6 +11,7 @@ from flowfabric import errors
 from flowfabric.stores.urls import store_for
 from tests.stores.builders import commit, counter, creation, event, increment, record_of
 from tests.support import postgres, valkey
+from tests.support.polling import block_until
 from tests.support.ports import free_port
 from tests.system.hosted.load import patiently
 
@@ -134,12 +135,12 @@ async def test_valkey_is_used_again_when_it_has_loaded_its_data(cache):
     async with recovering(cache.url()) as store:
         cache.ask("MSET", *(word for number in range(1_500) for word in (f"key{number}", "x" * 20)))
         cache.ask("BGREWRITEAOF")
-        valkey.wait_until(lambda: b"aof_rewrites:1" in cache.ask_all("INFO"), "no rewrite began")
-        valkey.wait_until(lambda: b"aof_rewrite_in_progress:0" in cache.ask_all("INFO"), "it did not end")
+        block_until(lambda: b"aof_rewrites:1" in cache.ask_all("INFO"), "no rewrite began")
+        block_until(lambda: b"aof_rewrite_in_progress:0" in cache.ask_all("INFO"), "it did not end")
         cache.stop(signal.SIGTERM)
         cache.settings |= {"key-load-delay": "2000", "loading-process-events-interval-bytes": "1024"}
         cache._process = cache._spawn()
-        await asyncio.to_thread(valkey.wait_until, lambda: is_loading(cache), "it does not load")
+        await asyncio.to_thread(block_until, lambda: is_loading(cache), "it does not load")
         await assert_fails(store, "LOADING")
 
 

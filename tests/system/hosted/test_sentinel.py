@@ -6,7 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.system.hosted.load import under_load, until
+from tests.support.polling import until
+from tests.system.hosted.load import under_load
 from tests.system.hosted.sentinels import Group, ask
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]

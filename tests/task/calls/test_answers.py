@@ -17,7 +17,8 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task import Task
 from flowfabric.testing import ManualClock, simulate
-from tests.worker.stage import settled, until, until_state, working
+from tests.support.polling import until
+from tests.worker.stage import settled, until_state, working
 
 
 async def answer(app: FlowFabric, execution_id: str, waitpoint: PublishedWaitpoint, payload: bytes) -> None:

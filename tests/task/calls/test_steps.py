@@ -18,6 +18,7 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.suspensions import FreshWaitpoint, ResumeExecutionArgs
 from flowfabric.task import SyncTask, Task
+from tests.support.polling import until
 from tests.worker.stage import run_once, settled, until_state, work_once, working
 
 AT_ONCE = FixedBackoff(delay_ms=0)
@@ -513,7 +514,6 @@ async def test_frames_and_progress_are_seen_while_the_handler_runs(ff, sim) -> N
 
 
 async def until_progress(run: Any, percent: int) -> None:
-    from tests.worker.stage import until
 
     async def reached() -> bool:
         return bool((await run.view()).progress_pct == percent)

@@ -18,8 +18,9 @@ from flowfabric.contracts.suspensions import FreshWaitpoint, ListPendingWaitpoin
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.journal import waits
+from tests.support.polling import until
 from tests.support.simulations import exact_instants
-from tests.worker.stage import ended, run_once, settled, until, until_state, working
+from tests.worker.stage import ended, run_once, settled, until_state, working
 
 AT_ONCE = FixedBackoff(delay_ms=0)
 

@@ -10,8 +10,8 @@ import pytest
 from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
 from flowfabric.reruns.crashed_threads import freeze_thread
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.support.polling import until
 from tests.support.simulations import START
-from tests.worker.stage import until
 
 
 def test_nothing_of_a_dead_worker_cleans_up_even_when_the_event_loop_ends(ff):

@@ -12,8 +12,8 @@ import pytest
 from flowfabric import SignalTimeout, Task
 from flowfabric.testing import Stuck
 from flowfabric.testing.simulation import stalls
+from tests.support.polling import until
 from tests.support.simulations import START, everywhere
-from tests.worker.stage import until
 
 pytestmark = pytest.mark.slow
 
