@@ -103,8 +103,14 @@ def tmp_path(tmp_path_factory):
 
 @pytest.fixture
 def no_garbage():
-    """For a test that checks the whole log: asyncio logs an earlier test's futures when they are freed."""
+    """Free the futures of earlier tests now, because asyncio logs those that have an unread error."""
     gc.collect()
+
+
+@pytest.fixture
+def caplog(no_garbage, caplog):
+    """As pytest's, without records that an earlier test has caused."""
+    return caplog
 
 
 @pytest.fixture

@@ -18,7 +18,6 @@ from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
     ],
 )
 @pytest.mark.usefixtures("sim")
-@pytest.mark.usefixtures("no_garbage")
 async def test_a_policy_with_only_one_limit_warns_once(ff, caplog, limits, advice, is_scheduled):
     _warn_once.cache_clear()
 

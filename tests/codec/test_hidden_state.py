@@ -150,7 +150,6 @@ async def test_an_expired_row_does_not_fill_parameters_with_none(ff, sim, sessio
         await ff.submit(bill, row)
 
 
-@pytest.mark.usefixtures("no_garbage")
 def test_the_fields_of_a_table_model_have_their_types(caplog):
     row = Row(price=Decimal("1.50"), due=date(2027, 1, 1), at=SPRING.astimezone(ZoneInfo("Europe/Berlin")))
     for read in arrivals(row, Row):
@@ -178,14 +177,12 @@ def test_a_mapping_keeps_the_order_of_its_iteration(mapping, kind):
 
 
 @pytest.mark.parametrize(("factory", "item"), [(list, list[int]), (int, int), (set, set[str])])
-@pytest.mark.usefixtures("no_garbage")
 def test_a_defaultdict_keeps_a_factory_that_is_its_value_type(factory, item, caplog):
     groups = defaultdict(factory, a=factory())
     assert {read.default_factory for read in arrivals(groups, defaultdict[str, item])} == {factory}
     assert not caplog.records
 
 
-@pytest.mark.usefixtures("no_garbage")
 def test_a_zone_from_dateutil_arrives_as_the_same_zone(caplog):
     start = datetime(2027, 3, 20, 9, tzinfo=tz.gettz("Europe/Berlin"))
     later = {(read + timedelta(days=14)).isoformat() for read in arrivals(start, datetime)}
@@ -210,7 +207,6 @@ def test_an_offset_with_seconds_keeps_its_instant_and_its_zone():
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-@pytest.mark.usefixtures("no_garbage")
 def test_a_setting_that_cannot_be_stored_refuses_an_input_and_otherwise_warns(
     part, part_kind, setting, caplog
 ):
@@ -225,7 +221,6 @@ def test_a_setting_that_cannot_be_stored_refuses_an_input_and_otherwise_warns(
         assert [f"loses its {setting}" in message for message in caplog.messages] == [True, True]
 
 
-@pytest.mark.usefixtures("no_garbage")
 def test_a_naive_time_in_the_repeated_hour_is_sent_with_a_warning(caplog):
     repeated = datetime(2026, 10, 25, 2, 30, fold=1)  # noqa: DTZ001
     assert decode_value(*encode_value(repeated, datetime), datetime) == repeated
@@ -249,7 +244,6 @@ class Window:
         (SPRING.replace(tzinfo=tz.tzoffset(None, 3600)), datetime),
     ],
 )
-@pytest.mark.usefixtures("no_garbage")
 def test_a_setting_that_the_reader_does_not_need_or_sets_itself_is_no_loss(value, kind, caplog):
     assert decode_value(*encode_value(value, kind), kind) == decode_result(
         *encode_result(value, kind, "s"), kind

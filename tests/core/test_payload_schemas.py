@@ -224,7 +224,6 @@ def test_a_value_that_a_models_field_accepts_passes_and_the_other_fields_are_sti
     ],
     ids=str,
 )
-@pytest.mark.usefixtures("no_garbage")
 def test_a_keyword_counts_wherever_it_stands(schema, value, misfit, caplog):
     assert payload_misfit(stated_schema(schema), json.dumps(value).encode(), "json") == misfit
     assert not caplog.text

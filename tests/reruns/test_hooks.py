@@ -110,7 +110,6 @@ async def undoable(task):
         ("run_in_executor", "threads", undoable),
     ],
 )
-@pytest.mark.usefixtures("no_garbage")
 def test_a_worker_names_a_hook_that_does_not_work_and_holds_back_only_work_that_needs_it(
     caplog, method, name, needs
 ):
@@ -155,7 +154,6 @@ async def test_a_hook_that_fails_its_check_is_removed_and_breaks_no_other_code(f
         hooks.uninstall(loop)
 
 
-@pytest.mark.usefixtures("no_garbage")
 async def test_an_untested_python_and_a_slower_fallback_get_one_warning_each(ff, monkeypatch, caplog):
     async def fails(root, gate):
         return False

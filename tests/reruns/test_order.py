@@ -264,7 +264,6 @@ async def test_a_version_accepts_a_step_in_the_finally_of_an_abandoned_generator
     assert sorted(did) == ["close", "close", "next", "next"]
 
 
-@pytest.mark.usefixtures("no_garbage")
 async def test_recorded_steps_that_the_completing_run_does_not_reach_are_reported(ff, sim, caplog):
     def ship(attempt):
         if not attempt:

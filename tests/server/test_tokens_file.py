@@ -55,7 +55,6 @@ async def test_a_link_that_is_moved_is_followed(followed, tmp_path) -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", "# nobody\n", "[[token]", "a = " + "[" * 5_000], ids=range(5))
-@pytest.mark.usefixtures("no_garbage")
 async def test_a_broken_file_keeps_the_last_good_tokens_until_it_is_repaired(followed, caplog, text) -> None:
     followed.path.unlink() if text is None else followed.path.write_text(text)
     await until(lambda: caplog.records)

@@ -95,7 +95,6 @@ async def test_errors_keep_their_causes_and_generated_classes_also_in_a_later_ru
 
 
 @pytest.mark.subprocess
-@pytest.mark.usefixtures("no_garbage")
 async def test_a_process_logs_through_the_worker_with_its_fields_and_levels(ff, sim, caplog):
     @ff.handler
     async def work(task: Task):
@@ -227,7 +226,6 @@ async def test_each_call_sees_the_context_that_imports_have_set_and_not_that_of_
 
 
 @pytest.mark.subprocess
-@pytest.mark.usefixtures("no_garbage")
 async def test_each_filter_of_the_workers_logger_applies_once_to_a_record_of_a_process(
     ff, sim, caplog, monkeypatch
 ):

@@ -229,7 +229,6 @@ async def test_a_call_that_alone_keeps_failing_holds_its_execution_back(monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_garbage")
 async def test_an_outage_takes_a_few_lines_of_the_log(caplog, monkeypatch):
     class Away(StoreAround):
         refusals = None

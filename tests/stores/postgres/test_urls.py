@@ -83,7 +83,6 @@ def test_migrations_go_through_the_url(tmp_path: Path) -> None:
     assert pending_migrations(url) == apply_migrations(url) == ()
 
 
-@pytest.mark.usefixtures("no_garbage")
 class TestLinksInClear:
     """Whoever sends a password on a way that others can read is told so, before it is sent."""
 

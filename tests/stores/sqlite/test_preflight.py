@@ -41,7 +41,6 @@ async def test_the_page_cache_stays_small_until_the_first_commit(open_store: Any
     assert store._file.writer.rows("PRAGMA cache_size") == [(-opening.CACHE_KIB,)]
 
 
-@pytest.mark.usefixtures("no_garbage")
 class TestDurability:
     async def test_memory_survives_nothing(self) -> None:
         store = SqliteStore(":memory:")

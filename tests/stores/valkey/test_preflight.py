@@ -42,7 +42,6 @@ async def store(tmp_path: Path) -> AsyncIterator[ValkeyStore]:
     await made.close()
 
 
-@pytest.mark.usefixtures("no_garbage")
 class TestDurability:
     @pytest.mark.server
     @pytest.mark.parametrize(
@@ -230,7 +229,6 @@ class TestRefusals:
         await allowed.close()
 
 
-@pytest.mark.usefixtures("no_garbage")
 class TestWarnings:
     @pytest.mark.parametrize(
         ("settings", "version", "words"),

@@ -141,7 +141,6 @@ async def test_steps_behind_all_that_is_recorded_may_change(sim, did):
     assert did == ["a", "x", "y"]
 
 
-@pytest.mark.usefixtures("no_garbage")
 async def test_without_a_version_a_renamed_step_runs_and_one_warning_names_both(sim, did, caplog):
     run = await begin(sim, app_of(script("a .", did), None))
     await sim.deploy(app_of(script("x y .", did), None))

@@ -43,7 +43,6 @@ async def test_a_retry_reuses_repeats_and_reports_its_calls_on_every_store(sim, 
 
 
 @cases(("effect", "value"), {"ran again": ("ran_again", len), "reused": ("reused", lambda _: clock())})
-@pytest.mark.usefixtures("no_garbage")
 async def test_a_changed_call_publishes_one_event_in_all_reruns_and_logs_no_warning(
     sim, start, caplog, effect, value
 ):
