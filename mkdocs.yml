@@ -155,6 +155,10 @@ nav:
   - Contributing:
       - repository/CONTRIBUTING.md
       - contributing/internals.md
+      - contributing/checklists.md
+      - repository/tests/README.md
+      - contributing/manual.md
+      - contributing/measuring.md
       - contributing/design.md
       - contributing/combinations.md
       - contributing/store-design.md

@@ -38,6 +38,14 @@ def test_a_document_that_opens_the_project_names_the_commands(name: str) -> None
         assert missing_commands(document.read_text()) == []
 
 
+def test_each_campaign_has_a_long_form_and_a_row_in_the_readme():
+    campaigns = ROOT / "tests" / "campaigns"
+    folders = {path.parent.name for path in campaigns.glob("*/test_*.py")}
+    section = (ROOT / "tests" / "README.md").read_text().partition("## Campaigns")[2].partition("\n#")[0]
+    assert folders == {path.parent.name for path in campaigns.glob("*/__main__.py")}
+    assert folders == set(re.findall(r"(?m)^\| `([a-z_]+)`", section))
+
+
 def test_a_missing_command_is_seen() -> None:
     assert missing_commands("`make check`, `make tests`, `make docs`, `make bench`, `make demo`") == ["test"]
 

@@ -8,6 +8,7 @@ from tests.project.tree import ROOT
 
 PAGES = [
     *sorted(ROOT.glob("*.md")),
+    ROOT / "tests" / "README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "examples").rglob("*.md")),
 ]

@@ -1,4 +1,4 @@
-"""Every code block of the manual works. CONTRIBUTING.md has the conventions."""
+"""Every code block of the manual works. ``docs/contributing/manual.md`` has the conventions."""
 
 import ast
 import asyncio

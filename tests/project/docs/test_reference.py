@@ -198,7 +198,11 @@ def test_every_source_path_that_a_page_names_exists() -> None:
     bases = [ROOT, ROOT / "src" / "flowfabric", ROOT / "src" / "flowfabric" / "stores" / "valkey"]
     paths = {
         path
-        for page in (ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "contributing").glob("*.md"))
+        for page in (
+            ROOT / "CONTRIBUTING.md",
+            ROOT / "tests" / "README.md",
+            *(ROOT / "docs" / "contributing").glob("*.md"),
+        )
         for path in re.findall(r"`((?:\w+/)+(?:\w+\.(?:py|lua))?)`", prose(page))
         if not path.startswith("build/")
     }
