@@ -7,7 +7,7 @@ import types
 
 import pytest
 
-from flowfabric.reruns.cleanups import has_cleanup
+from flowfabric.reruns.lifetimes.cleanups import has_cleanup
 
 WITHOUT_CLEANUP = {
     "plain": "await wait()",

@@ -23,18 +23,18 @@ import pytest
 
 from flowfabric.core.order import Event, Flag
 from flowfabric.reruns.activity import NoSlot
-from flowfabric.reruns.additions import Additions
-from flowfabric.reruns.arrivals import Arrivals
 from flowfabric.reruns.branches import BranchingRun
 from flowfabric.reruns.calls import Call, Timer
-from flowfabric.reruns.code import GatedCode
-from flowfabric.reruns.expected import ExpectedEvents
-from flowfabric.reruns.extending import Extender
-from flowfabric.reruns.following import Follower
-from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import HeldBackInterrupt
-from flowfabric.reruns.order import Order
-from flowfabric.reruns.timers import Timers
+from flowfabric.reruns.ordering.additions import Additions
+from flowfabric.reruns.ordering.arrivals import Arrivals
+from flowfabric.reruns.ordering.code import GatedCode
+from flowfabric.reruns.ordering.expected import ExpectedEvents
+from flowfabric.reruns.ordering.extending import Extender
+from flowfabric.reruns.ordering.following import Follower
+from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.reruns.ordering.order import Order
+from flowfabric.reruns.ordering.timers import Timers
 
 
 class Log:

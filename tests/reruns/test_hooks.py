@@ -6,7 +6,7 @@ import pytest
 import uvloop
 
 from flowfabric import FlowFabric, Task
-from flowfabric.reruns import hook_checks, hooks
+from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.testing import simulate
 from tests.project.tree import ROOT
 from tests.worker.reruns import why

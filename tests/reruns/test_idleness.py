@@ -14,11 +14,12 @@ import pydantic
 import pytest
 
 from flowfabric import Task
-from flowfabric.reruns import background, hooks
 from flowfabric.reruns.activity import NoSlot
 from flowfabric.reruns.awaits import Join, State
 from flowfabric.reruns.branches import BranchingRun
-from flowfabric.reruns.gate import Gate
+from flowfabric.reruns.lifetimes import background
+from flowfabric.reruns.loop import hooks
+from flowfabric.reruns.ordering.gate import Gate
 
 current = contextvars.ContextVar("current")
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from sentry_sdk.integrations.asyncio import AsyncioIntegration
 from sentry_sdk.transport import Transport
 
 from flowfabric import FlowFabric, Task
-from flowfabric.reruns import hook_checks
+from flowfabric.reruns.loop import hook_checks
 from tests.support.polling import until
 from tests.worker.stage import working
 

@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric import SyncTask, Task
 from flowfabric.reruns.calls import REPEATS_MAX
-from flowfabric.reruns.permits import advance_permit
+from flowfabric.reruns.ordering.permits import advance_permit
 from tests.worker.reruns import HOUR, app_of, begin
 from tests.worker.stage import working
 

@@ -8,7 +8,7 @@ import pytest
 
 from flowfabric import Depends, SyncTask, Task, errors
 from flowfabric.contracts import ReadJournalArgs, RevokeLeaseArgs
-from flowfabric.reruns import unwinding
+from flowfabric.reruns.lifetimes import unwinding
 from flowfabric.task.base import runtime_of
 from flowfabric.task.leases.lease import Stop
 from tests.reruns.endings import Ending, Observed, tick

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from flowfabric.reruns.awaits import Framework
-    from flowfabric.reruns.gate import Gate
     from flowfabric.reruns.interrupts import Unwinding
+    from flowfabric.reruns.ordering.gate import Gate
 
 
 T = TypeVar("T")

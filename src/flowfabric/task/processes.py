@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
 from flowfabric.observability.process_logs import LogContext, SentRecord
-from flowfabric.reruns.contexts import isolated_context
-from flowfabric.reruns.threads import run_in_thread
+from flowfabric.reruns.sync.contexts import isolated_context
+from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.process_setup import process_preparations

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.reruns.awaits import State, context_of
-from flowfabric.reruns.cleanups import has_cleanup
+from flowfabric.reruns.lifetimes.cleanups import has_cleanup
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
 from flowfabric.core.merge_patch import EMPTY_DOCUMENT
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import Branch, Try, is_inside_step
-from flowfabric.reruns.crashed_threads import freeze_thread
-from flowfabric.reruns.gate import Gate
-from flowfabric.reruns.threads import CallingThread
+from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.reruns.sync.crashed_threads import freeze_thread
+from flowfabric.reruns.sync.threads import CallingThread
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
 from flowfabric.task.journal.entries import label_of

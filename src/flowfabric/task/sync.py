@@ -12,7 +12,7 @@ from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, Usag
 from flowfabric.contracts.conditions import ResumeCondition
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.streams import StreamMode
-from flowfabric.reruns.threads import run_branch_in_thread
+from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.task.base import Claimed
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.groups import in_order, is_handler, map_items

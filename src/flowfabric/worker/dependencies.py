@@ -19,7 +19,7 @@ from flowfabric.task.provider_task import ProviderTask
 
 if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.reruns.threads import HandlerThread
+    from flowfabric.reruns.sync.threads import HandlerThread
 
 log = logging.getLogger("flowfabric.worker")
 

@@ -36,9 +36,9 @@ from flowfabric.core.roles import Role
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.background import busy_branch_names
 from flowfabric.reruns.branches import BranchingRun, current_branch
 from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.lifetimes.background import busy_branch_names
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.leases.lease import Lease

@@ -25,8 +25,8 @@ from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
-from flowfabric.reruns.threads import HandlerThread, run_in_thread
-from flowfabric.reruns.unwinding import AWAITED_S, end_tasks, unwinding_of
+from flowfabric.reruns.lifetimes.unwinding import AWAITED_S, end_tasks, unwinding_of
+from flowfabric.reruns.sync.threads import HandlerThread, run_in_thread
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
 from flowfabric.task.calls.restarts import NOT_RETURNED

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.engine.outages import current_guard
 from flowfabric.reruns.branches import Branch, active_branch
 from flowfabric.reruns.calls import current_call
-from flowfabric.reruns.hooks import executor_caller
+from flowfabric.reruns.loop.hooks import executor_caller
 from flowfabric.task.leases.engine import LeasedEngine
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.observability.logs import bind
-from flowfabric.reruns import hook_checks, hooks
+from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease

@@ -31,7 +31,7 @@ from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.engine.outages import OUTDATED
-from flowfabric.reruns.unwinding import AWAITED_S
+from flowfabric.reruns.lifetimes.unwinding import AWAITED_S
 from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage

@@ -26,8 +26,8 @@ def two_runs(ff, sim, monkeypatch):
     """
     monkeypatch.setattr(variants, "PATIENCE_S", 0.05)
     monkeypatch.setattr(variants, "CHANGE_PATIENCE_S", 0.05)
-    monkeypatch.setattr("flowfabric.reruns.expected.OUTSIDE_S", 0.2)
-    monkeypatch.setattr("flowfabric.reruns.expected.LOCK_S", 0.1)
+    monkeypatch.setattr("flowfabric.reruns.ordering.expected.OUTSIDE_S", 0.2)
+    monkeypatch.setattr("flowfabric.reruns.ordering.expected.LOCK_S", 0.1)
 
     async def run(first, second, *, stream=False, threads=1):
         site, runs = Site(lambda _: httpx.Response(200, text=str(len(site.requests)))), []

@@ -12,7 +12,7 @@ import flowfabric
 from flowfabric.testing import Simulation, StoreAround
 
 PACKAGE = f"{Path(flowfabric.__file__).parent}/"
-UNCOUNTED = f"{PACKAGE}testing/", f"{PACKAGE}reruns/hooks.py"
+UNCOUNTED = f"{PACKAGE}testing/", f"{PACKAGE}reruns/loop/hooks.py"
 """The simulation polls by the real clock, through the hooks of the event loop."""
 POLLING = "task/calls/rollback.py:_replay", "testing/simulation/runner.py:Simulation._until_idle"
 """These inspect handlers by the real clock, so nothing that they call is counted."""

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from flowfabric import Depends, Fatal, RunFailed, SyncTask, Task, sync
-from flowfabric.reruns.crashed_threads import freeze_thread
+from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.polling import until
 from tests.support.simulations import START

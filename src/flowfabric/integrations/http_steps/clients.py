@@ -17,7 +17,7 @@ from typing import Any
 from flowfabric.integrations.http_steps.exchanges import Exchange, Settings
 from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer
-from flowfabric.reruns.threads import run_in_thread
+from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.integration import Integration
 from flowfabric.task.sync import SyncTask
 from flowfabric.task.task import Task

@@ -41,7 +41,7 @@ from flowfabric.integrations.http_steps.responses import build_response
 from flowfabric.integrations.http_steps.signing import Signer
 from flowfabric.integrations.http_steps.transfers import Transfer
 from flowfabric.reruns.calls import engine_code
-from flowfabric.reruns.threads import run_in_thread
+from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.integration import Integration, UnrecordedAnswer, Variant
 from flowfabric.task.task import Task

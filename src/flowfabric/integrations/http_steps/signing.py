@@ -9,7 +9,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.integrations.http_steps.identities import is_guessable
-from flowfabric.reruns.threads import run_in_thread
+from flowfabric.reruns.sync.threads import run_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -47,7 +47,7 @@ from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.handlers.failures import Ending
 from flowfabric.reruns.branches import begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
-from flowfabric.reruns.threads import run_branch_in_thread, uninterrupted
+from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.steps import require_recordable, run_step
 from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key

@@ -37,7 +37,7 @@ from flowfabric.reruns.awaits import has_other_work
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine
 from flowfabric.reruns.calls import current_call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
-from flowfabric.reruns.unwinding import is_ending
+from flowfabric.reruns.lifetimes.unwinding import is_ending
 from flowfabric.task.calls.deadlines import Deadline
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.waits import Wait
@@ -194,7 +194,7 @@ class JournalledCalls:
         """Return whether the caller is an asyncio task that has outlived the handler run.
 
         Such a task may be a background service that the whole process depends on. After an interrupt, only
-        the tasks that ``reruns.services`` spares count.
+        the tasks that ``reruns.lifetimes.services`` spares count.
         """
         run, branch = self._runtime.run, self.journal.branch()
         return run.is_over and not branch.is_member and run.is_branch(branch.caller) and not is_ending(branch)

@@ -35,8 +35,8 @@ from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
 from flowfabric.handlers.exceptions import Fatal, is_marked_final
 from flowfabric.reruns.branches import Branch, Try, active_branch, current_tries, step_path
 from flowfabric.reruns.calls import current_call
-from flowfabric.reruns.gate import Gate
-from flowfabric.reruns.threads import run_branch_in_thread
+from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.children import cancel_children_of
 from flowfabric.task.journal.entries import attachment_key

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from flowfabric.core.roles import JournalKey, Role
     from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.failures import Failure
 
 

@@ -10,7 +10,7 @@ from flowfabric.contracts.journal import FORMAT_4, CompensationState
 from flowfabric.core.roles import ADDABLE, JournalKey, role_of
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
-from flowfabric.reruns.cut_groups import CutGroups
+from flowfabric.reruns.lifetimes.cut_groups import CutGroups
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

@@ -11,8 +11,8 @@ from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.core.contract import Rule
 from flowfabric.core.order import Event, Splice, decode_splice, encode_splice, key_digest
 from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
-from flowfabric.reruns.order import Change, Order
-from flowfabric.reruns.restorations import deleted_places
+from flowfabric.reruns.ordering.order import Change, Order
+from flowfabric.reruns.ordering.restorations import deleted_places
 from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
 from flowfabric.task.stored_errors.exceptions import StepFailure
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from flowfabric.reruns.calls import Timer
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
 
 log = logging.getLogger("flowfabric.worker")
 

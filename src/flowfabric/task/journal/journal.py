@@ -29,9 +29,9 @@ from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, un
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
-from flowfabric.reruns.gate import Gate
 from flowfabric.reruns.interrupts import Interrupt
-from flowfabric.reruns.unwinding import note_interrupt
+from flowfabric.reruns.lifetimes.unwinding import note_interrupt
+from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.cleanup_warnings import MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.journal.compensations import Compensations, park

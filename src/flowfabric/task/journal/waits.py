@@ -39,10 +39,10 @@ from flowfabric.core.topics import children_topic, ended_topic, execution_topic,
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
 from flowfabric.reruns.awaits import Join, State
-from flowfabric.reruns.background import busy_branch_names, has_background_calls
 from flowfabric.reruns.branches import Member, Try, current_cancel_scopes, current_tries
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
+from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 

@@ -19,8 +19,8 @@ repeat recorded calls.
 - *Finished work* is what would otherwise be repeated or lost: the result of a step or of a call to another
   run, the ``on_rollback`` that directly follows such a step, and the usage that a running step has spent.
 - A rollback has a lease of its own, under which compensations begin like any other step.
-- A task that serves the whole process (``reruns.services``) is no longer part of the handler once that has
-  ended, so its calls to other runs need no lease.
+- A task that serves the whole process (``reruns.lifetimes.services``) is no longer part of the handler
+  once that has ended, so its calls to other runs need no lease.
 
 A handler is never stopped by the local clock alone: a lease that may have expired is renewed before new work.
 """

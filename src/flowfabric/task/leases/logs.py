@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
 
 COMMAND_BYTES_MAX: Final = 256 * 1_024
 """The approximate size of the records in one command, which must pass any proxy along with other commands."""

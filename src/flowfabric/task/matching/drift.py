@@ -16,7 +16,7 @@ from flowfabric.contracts.journal import DRIFTED_CALLS_MAX, DriftedCall
 from flowfabric.core.contract import drift_message
 from flowfabric.core.drift import drifted_calls_in
 from flowfabric.core.roles import DRIFT_NAME, JournalKey, Role
-from flowfabric.reruns.threads import uninterrupted
+from flowfabric.reruns.sync.threads import uninterrupted
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.journal import Journal

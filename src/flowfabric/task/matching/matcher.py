@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.checks import Ending, KeyRequest
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.journal.journal import Journal

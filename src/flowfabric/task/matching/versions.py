@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.core.roles import JournalKey
     from flowfabric.reruns.branches import Branch
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.journal import Journal
     from flowfabric.task.matching.corrections import Correction
 

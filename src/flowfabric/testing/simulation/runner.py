@@ -31,7 +31,7 @@ from flowfabric.engine.engine import CoreHandler, Engine
 from flowfabric.engine.event_loop import BaseEngine
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.engine.operations.lists import load_records
-from flowfabric.reruns.crashed_threads import freeze_thread
+from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.stores.urls import store_for
 from flowfabric.task.process_setup import preparing
 from flowfabric.testing.clock import ClockedStore, ManualClock

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from flowfabric.reruns.awaits import frames_of, state_of
 from flowfabric.reruns.branches import BranchingRun
-from flowfabric.reruns.services import module_of
+from flowfabric.reruns.lifetimes.services import module_of
 from flowfabric.testing.simulation.staying import BLOCKED
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from flowfabric.reruns.calls import Timer
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.waits import Wait
     from flowfabric.task.runtime import Runtime
     from flowfabric.testing.simulation.crashes import SimulatedWorker

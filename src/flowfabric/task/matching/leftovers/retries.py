@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.reruns.gate import Gate
+    from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.journal import Journal

@@ -13,10 +13,10 @@ from flowfabric.reruns.calls import Call, Moment, Timer, next_tick
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from flowfabric.reruns.code import GatedCode
     from flowfabric.reruns.interrupts import Interrupt
-    from flowfabric.reruns.order import Order
-    from flowfabric.reruns.timers import Timers
+    from flowfabric.reruns.ordering.code import GatedCode
+    from flowfabric.reruns.ordering.order import Order
+    from flowfabric.reruns.ordering.timers import Timers
 
 
 class Parked(NamedTuple):

@@ -18,10 +18,10 @@ from flowfabric.reruns.calls import SLEEP, Call, Timer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.reruns.additions import Additions
-    from flowfabric.reruns.arrivals import Arrivals
-    from flowfabric.reruns.expected import ExpectedEvents
-    from flowfabric.reruns.order import Order, OrderLog
+    from flowfabric.reruns.ordering.additions import Additions
+    from flowfabric.reruns.ordering.arrivals import Arrivals
+    from flowfabric.reruns.ordering.expected import ExpectedEvents
+    from flowfabric.reruns.ordering.order import Order, OrderLog
 
 
 class Follower:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.branches import FRAMEWORK, UNORDERED, Branch, BranchCoroutine, active_branch
 from flowfabric.reruns.calls import ENGINE, current_call, next_tick
-from flowfabric.reruns.future_sets import RANK
-from flowfabric.reruns.services import module_of, note_start
+from flowfabric.reruns.lifetimes.services import module_of, note_start
+from flowfabric.reruns.loop.future_sets import RANK
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -38,7 +38,7 @@ from types import (
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.reruns.awaits import context_of, frames_of
-from flowfabric.reruns.services import TASK_MODULES, OwnTasks, module_of
+from flowfabric.reruns.lifetimes.services import TASK_MODULES, OwnTasks, module_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

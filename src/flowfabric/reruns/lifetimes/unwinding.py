@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt, Unwinding
-from flowfabric.reruns.services import OwnTasks
+from flowfabric.reruns.lifetimes.services import OwnTasks
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch, BranchingRun

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
-    from flowfabric.reruns.code import GatedCode
+    from flowfabric.reruns.ordering.code import GatedCode
 
 ITERATIONS_MAX: Final = 1_000
 """The number of loop iterations after which code that keeps yielding to the loop is treated as quiescent."""

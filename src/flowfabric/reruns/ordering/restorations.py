@@ -10,13 +10,13 @@ from bisect import insort
 from typing import TYPE_CHECKING
 
 from flowfabric.core.order import Event, Flag, Splice
-from flowfabric.reruns.order import Order, Place
+from flowfabric.reruns.ordering.order import Order, Place
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from flowfabric.reruns.arrivals import Arrivals
     from flowfabric.reruns.calls import Call, Timer
+    from flowfabric.reruns.ordering.arrivals import Arrivals
 
 
 def deleted_places(splices: Iterable[Splice]) -> dict[str, Place]:

@@ -12,17 +12,17 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.reruns import permits
 from flowfabric.reruns.activity import NoSlot
 from flowfabric.reruns.awaits import Join, State, awaited_lock, held_locks
 from flowfabric.reruns.branches import Branch, BranchingRun
 from flowfabric.reruns.calls import ANYIO, SLEEP
-from flowfabric.reruns.gate import Gate
+from flowfabric.reruns.ordering import permits
+from flowfabric.reruns.ordering.gate import Gate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from flowfabric.reruns.hooks import LoopHooks
+    from flowfabric.reruns.loop.hooks import LoopHooks
 
 log = logging.getLogger("flowfabric.worker")
 

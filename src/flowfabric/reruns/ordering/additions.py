@@ -10,14 +10,14 @@ import time
 from typing import TYPE_CHECKING
 
 from flowfabric.reruns.awaits import State
-from flowfabric.reruns.expected import OUTSIDE_S
+from flowfabric.reruns.ordering.expected import OUTSIDE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.arrivals import Arrivals
     from flowfabric.reruns.calls import Call
+    from flowfabric.reruns.ordering.arrivals import Arrivals
 
 
 class Additions:

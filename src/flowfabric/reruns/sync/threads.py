@@ -19,9 +19,9 @@ from flowfabric.errors import InvalidInput
 from flowfabric.reruns.awaits import Join, ThreadWatch
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
 from flowfabric.reruns.calls import current_call
-from flowfabric.reruns.contexts import Changes, ContextMirror, isolated_context
-from flowfabric.reruns.crashed_threads import drop_connections
-from flowfabric.reruns.django_pools import held_pools, wait_holding
+from flowfabric.reruns.sync.contexts import Changes, ContextMirror, isolated_context
+from flowfabric.reruns.sync.crashed_threads import drop_connections
+from flowfabric.reruns.sync.django_pools import held_pools, wait_holding
 from flowfabric.util.django_support import (
     Locale,
     activate_locale,

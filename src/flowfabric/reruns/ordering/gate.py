@@ -21,24 +21,24 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.core.order import Flag, key_digest
-from flowfabric.reruns.additions import Additions
-from flowfabric.reruns.arrivals import Arrivals
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import FIRST, REPEATS_MAX, SLEEP, Call, Timer, next_tick
-from flowfabric.reruns.code import GatedCode
-from flowfabric.reruns.expected import ExpectedEvents
-from flowfabric.reruns.extending import Extender
-from flowfabric.reruns.following import Follower
 from flowfabric.reruns.interrupts import Interrupt
-from flowfabric.reruns.quiescence import Quiescence
-from flowfabric.reruns.restorations import Restorations
-from flowfabric.reruns.timers import Timers
+from flowfabric.reruns.ordering.additions import Additions
+from flowfabric.reruns.ordering.arrivals import Arrivals
+from flowfabric.reruns.ordering.code import GatedCode
+from flowfabric.reruns.ordering.expected import ExpectedEvents
+from flowfabric.reruns.ordering.extending import Extender
+from flowfabric.reruns.ordering.following import Follower
+from flowfabric.reruns.ordering.quiescence import Quiescence
+from flowfabric.reruns.ordering.restorations import Restorations
+from flowfabric.reruns.ordering.timers import Timers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.reruns.activity import HandlerRun
-    from flowfabric.reruns.order import Order, OrderLog
+    from flowfabric.reruns.ordering.order import Order, OrderLog
 
 _CANCELLED_TASK: Final = Flag.CANCELLED | Flag.INTERRUPTED
 

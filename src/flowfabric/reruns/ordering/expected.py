@@ -10,15 +10,15 @@ from flowfabric.core.order import Event, Flag
 from flowfabric.core.roles import is_digest
 from flowfabric.reruns.awaits import State, thread_states
 from flowfabric.reruns.calls import OWN_KINDS, READINGS, SLEEP, Call, Timer, anchor_and_kind
-from flowfabric.reruns.permits import advance_permit
+from flowfabric.reruns.ordering.permits import advance_permit
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Iterable, Mapping
     from typing import Any
 
-    from flowfabric.reruns.code import GatedCode
-    from flowfabric.reruns.order import Order, OrderLog
+    from flowfabric.reruns.ordering.code import GatedCode
+    from flowfabric.reruns.ordering.order import Order, OrderLog
 
 
 OUTSIDE_S: Final = 30.0

@@ -11,7 +11,7 @@ from flowfabric.reruns.calls import REPEATS_MAX, SLEEP, Timer, next_tick
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.reruns.code import GatedCode
+    from flowfabric.reruns.ordering.code import GatedCode
 
 
 class Timers:

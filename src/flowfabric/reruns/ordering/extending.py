@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from flowfabric.reruns.calls import Call
 
 if TYPE_CHECKING:
-    from flowfabric.reruns.arrivals import Arrivals
+    from flowfabric.reruns.ordering.arrivals import Arrivals
 
 
 class Extender:

@@ -1,0 +1,1 @@
+"""The hooks into the event loop, and the checks that they work."""

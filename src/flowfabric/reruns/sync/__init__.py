@@ -1,0 +1,1 @@
+"""The threads of sync handlers and steps, with their contexts and connections."""
