@@ -13,7 +13,7 @@ from flowfabric.core.coded_payloads import CODED
 from flowfabric.engine import codecs
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.task.leases import engine as leased_engine
-from flowfabric.worker.dry_run import dry_run
+from flowfabric.worker.runs.dry_run import dry_run
 from tests.app.clients import explain
 from tests.support.polling import until
 from tests.support.simulations import on

@@ -7,7 +7,7 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
-from flowfabric.worker.dry_run import dry_run
+from flowfabric.worker.runs.dry_run import dry_run
 from tests.support.planted_secrets import PASSWORD, TOKEN
 
 

@@ -5,7 +5,7 @@ import random
 from contextlib import contextmanager
 from unittest import mock
 
-from flowfabric.worker.cache import RunCache
+from flowfabric.worker.runs.cache import RunCache
 
 CACHE_MODES = ("off", "on", "evicting")
 EVERY_RUN = {"journal_cache_mb": 64, "journal_cache_min_entries": 0}

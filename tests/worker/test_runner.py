@@ -14,7 +14,7 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.errors import JournalMismatch, StoreReplaced
 from flowfabric.task import SyncTask, Task
-from flowfabric.worker.failures import category_of, describe
+from flowfabric.worker.runs.failures import category_of, describe
 from tests.support.polling import until
 from tests.worker.stage import run_once, store_of, work_once
 

@@ -1,4 +1,4 @@
-"""Declaring a handler's dependencies. ``worker.dependencies`` opens and closes them."""
+"""Declaring a handler's dependencies. ``worker.runs.dependencies`` opens and closes them."""
 
 from __future__ import annotations
 

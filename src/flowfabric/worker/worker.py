@@ -46,8 +46,8 @@ from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration
 from flowfabric.worker.release import release_of, source_digest_of
-from flowfabric.worker.residents import CacheLimits
-from flowfabric.worker.runner import Runner, RunTracing
+from flowfabric.worker.runs.residents import CacheLimits
+from flowfabric.worker.runs.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
 from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog

@@ -10,7 +10,7 @@ from flowfabric import Fatal, FixedBackoff, FlowFabric, SyncTask, Task, errors
 from flowfabric.audit import audit
 from flowfabric.contracts import AnswerQuestionArgs, DeliverSignalArgs, ListQuestionsArgs, WaitpointToken
 from flowfabric.engine.ids import new_signal_id
-from flowfabric.worker.dry_run import dry_run
+from flowfabric.worker.runs.dry_run import dry_run
 from tests.support.simulations import everywhere
 
 pytestmark = pytest.mark.slow

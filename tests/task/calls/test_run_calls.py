@@ -29,7 +29,7 @@ from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.testing import crash_at_each_step, simulate
-from flowfabric.worker import invocation
+from flowfabric.worker.runs import invocation
 from tests.support.simulations import HttpSimulation, everywhere, exact_instants, on
 from tests.worker.stage import settled, working
 

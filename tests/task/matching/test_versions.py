@@ -8,7 +8,7 @@ import pytest
 
 from flowfabric import SyncTask, Task
 from flowfabric.testing.dump import dump
-from flowfabric.worker.dry_run import dry_run
+from flowfabric.worker.runs.dry_run import dry_run
 from tests.support.simulations import everywhere
 from tests.worker import reruns
 from tests.worker.reruns import begin, why

@@ -20,8 +20,8 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
-from flowfabric.worker.dry_run import Finding, ReadingEngine, dry_run
 from flowfabric.worker.release import source_digest_of
+from flowfabric.worker.runs.dry_run import Finding, ReadingEngine, dry_run
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -54,7 +54,7 @@ from flowfabric.worker.heartbeat import renew
 if TYPE_CHECKING:
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import Layer
-    from flowfabric.worker.final_rerun import FinalReruns
+    from flowfabric.worker.runs.final_rerun import FinalReruns
 
 # ruff: noqa: SLF001 - a simulation replaces an app's private parts: its store and its duties
 

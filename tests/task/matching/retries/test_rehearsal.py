@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from flowfabric import Depends, FlowFabric, Task
-from flowfabric.worker import runner
+from flowfabric.worker.runs import runner
 from tests.task.matching.retries.programs import Errors, act, clock, crash_once, once_each, save, work, world
 
 

@@ -1,7 +1,7 @@
 """Measuring which values of a failed attempt's leftovers change by themselves.
 
-A rehearsal re-runs the attempt from its journal, with the same failures; see ``worker.rehearsal``. A value
-that differs in it cannot depend on the outcome of a call.
+A rehearsal re-runs the attempt from its journal, with the same failures; see ``worker.runs.rehearsal``.
+A value that differs in it cannot depend on the outcome of a call.
 """
 
 from __future__ import annotations

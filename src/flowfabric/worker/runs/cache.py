@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from flowfabric.contracts.forks import FORKED_FROM_TAG
 from flowfabric.contracts.journal import ReadJournalArgs
-from flowfabric.worker.journals import ENTRY_BYTES, JournalCopy
-from flowfabric.worker.residents import CacheLimits, Resident
+from flowfabric.worker.runs.journals import ENTRY_BYTES, JournalCopy
+from flowfabric.worker.runs.residents import CacheLimits, Resident
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -27,15 +27,15 @@ from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.util.sentry_scopes import SENTRY, fork_scopes
-from flowfabric.worker.cache import RunCache
-from flowfabric.worker.dependencies import Providers
-from flowfabric.worker.final_rerun import FinalReruns
-from flowfabric.worker.invocation import Invocation, WorkerContext, with_current_binding
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
-from flowfabric.worker.journals import JournalCopy
-from flowfabric.worker.keys import settle_keys
 from flowfabric.worker.logs import start_capture, stop_capture
-from flowfabric.worker.outcomes import (
+from flowfabric.worker.runs.cache import RunCache
+from flowfabric.worker.runs.dependencies import Providers
+from flowfabric.worker.runs.final_rerun import FinalReruns
+from flowfabric.worker.runs.invocation import Invocation, WorkerContext, with_current_binding
+from flowfabric.worker.runs.journals import JournalCopy
+from flowfabric.worker.runs.keys import settle_keys
+from flowfabric.worker.runs.outcomes import (
     Failed,
     HandedOver,
     HeldBack,
@@ -45,8 +45,8 @@ from flowfabric.worker.outcomes import (
     report,
     warn_of_late_stop,
 )
-from flowfabric.worker.rehearsal import rehearse
-from flowfabric.worker.residents import CacheLimits, Resident, may_reside
+from flowfabric.worker.runs.rehearsal import rehearse
+from flowfabric.worker.runs.residents import CacheLimits, Resident, may_reside
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

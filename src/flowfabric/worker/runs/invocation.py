@@ -38,15 +38,15 @@ from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_clean
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
-from flowfabric.worker.failures import (
+from flowfabric.worker.runs.failures import (
     FINAL,
     category_of,
     describe,
     printable,
     printable_name,
 )
-from flowfabric.worker.format_4_inputs import with_named_input
-from flowfabric.worker.outcomes import Outcome, outcome_of
+from flowfabric.worker.runs.format_4_inputs import with_named_input
+from flowfabric.worker.runs.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
     from flowfabric.task.processes import ProcessPool
     from flowfabric.task.runtime import Runtime
-    from flowfabric.worker.dependencies import Providers
+    from flowfabric.worker.runs.dependencies import Providers
     from flowfabric.worker.slots import Slot
 
 log = logging.getLogger("flowfabric.worker")

@@ -21,10 +21,10 @@ from flowfabric.reruns.calls import current_call
 from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
-from flowfabric.worker.failures import describe
-from flowfabric.worker.invocation import Invocation, encoded_result
-from flowfabric.worker.outcomes import Failed, HeldBack, Outcome
-from flowfabric.worker.rehearsal import UNWIND_S, RehearsalEngine
+from flowfabric.worker.runs.failures import describe
+from flowfabric.worker.runs.invocation import Invocation, encoded_result
+from flowfabric.worker.runs.outcomes import Failed, HeldBack, Outcome
+from flowfabric.worker.runs.rehearsal import UNWIND_S, RehearsalEngine
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.leases.outages import Outage
-    from flowfabric.worker.invocation import WorkerContext
+    from flowfabric.worker.runs.invocation import WorkerContext
     from flowfabric.worker.slots import Slot
 
 PATIENCE_S: Final = 10.0

@@ -16,8 +16,8 @@ from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.engine.outages import current_guard
 from flowfabric.task.residence import PausedRun, release_journal
 from flowfabric.util.sentry_scopes import current_scopes, use_scopes
-from flowfabric.worker.journals import JournalCopy, size_of
-from flowfabric.worker.outcomes import Outcome, Released
+from flowfabric.worker.runs.journals import JournalCopy, size_of
+from flowfabric.worker.runs.outcomes import Outcome, Released
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
-    from flowfabric.worker.dependencies import Providers
-    from flowfabric.worker.invocation import Invocation
+    from flowfabric.worker.runs.dependencies import Providers
+    from flowfabric.worker.runs.invocation import Invocation
     from flowfabric.worker.slots import Slot
 
 RESIDENT_BYTES: Final = 48 * 1_024

@@ -22,8 +22,8 @@ from flowfabric.reruns.branches import UNORDERED, current_branch
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, is_interrupt
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Stop
-from flowfabric.worker.invocation import Invocation
-from flowfabric.worker.outcomes import Failed, Outcome
+from flowfabric.worker.runs.invocation import Invocation
+from flowfabric.worker.runs.outcomes import Failed, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers import Handler
     from flowfabric.task.leases.outages import Outage
     from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
-    from flowfabric.worker.invocation import WorkerContext
+    from flowfabric.worker.runs.invocation import WorkerContext
     from flowfabric.worker.slots import Slot
 
 R = TypeVar("R")

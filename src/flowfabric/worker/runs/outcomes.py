@@ -32,7 +32,7 @@ from flowfabric.task.journal.failures import Failure, is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
 from flowfabric.task.leases.writes import WriteCount
-from flowfabric.worker.failures import (
+from flowfabric.worker.runs.failures import (
     category_of,
     describe,
     held_back_reason,

@@ -43,9 +43,9 @@ from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.journal.journal import Journal, JournalCall
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.leases.outages import Outage
-from flowfabric.worker.invocation import arguments_of, with_current_binding
-from flowfabric.worker.rehearsal import READS
-from flowfabric.worker.runner import Runner
+from flowfabric.worker.runs.invocation import arguments_of, with_current_binding
+from flowfabric.worker.runs.rehearsal import READS
+from flowfabric.worker.runs.runner import Runner
 from flowfabric.worker.slots import Slots
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
 from flowfabric.core.contract import type_misfit
-from flowfabric.worker.outcomes import HeldBack, Outcome, Released
+from flowfabric.worker.runs.outcomes import HeldBack, Outcome, Released
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command

@@ -1,0 +1,1 @@
+"""Running one claimed execution, from its input to its report, and caching it between leases."""
