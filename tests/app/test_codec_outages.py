@@ -9,7 +9,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, RunFailed, SyncTask, Task, errors
 from flowfabric.codec import Encrypt, Offload, Undecodable, Unencodable
 from flowfabric.contracts.leases import ClaimBatchArgs, ReadNextClaimArgs
-from flowfabric.core.coded_payloads import CODED
+from flowfabric.core.payloads.coded_payloads import CODED
 from flowfabric.engine import codecs
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.task.leases import engine as leased_engine

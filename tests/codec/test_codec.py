@@ -21,7 +21,7 @@ from pydantic import (
 )
 
 from flowfabric.codec import Undecodable, Unencodable, decode_value, encode_value, require_size, require_type
-from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payloads.payload_marks import without_marks
 
 
 @dataclass

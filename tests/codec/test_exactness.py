@@ -30,7 +30,7 @@ from flowfabric.codec import (
     encode_value,
     require_result_type,
 )
-from flowfabric.core.payload_marks import with_labels, without_marks
+from flowfabric.core.payloads.payload_marks import with_labels, without_marks
 from tests.codec.samples import Charged, Event, Refunded
 
 pytestmark = pytest.mark.library

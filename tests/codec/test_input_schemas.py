@@ -16,7 +16,7 @@ from pydantic.alias_generators import to_camel
 
 from flowfabric.codec import Undecodable, decode_value
 from flowfabric.codec.type_schemas import input_schema
-from flowfabric.core.payload_schemas import input_misfit
+from flowfabric.core.payloads.payload_schemas import input_misfit
 from flowfabric.server.verdicts import has_validators
 
 Split = Annotated[list[int], pydantic.BeforeValidator(lambda v: v.split(",") if isinstance(v, str) else v)]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flowfabric.core.merge_patch import (
+from flowfabric.core.payloads.merge_patch import (
     DOCUMENT_BYTES_MAX,
     MERGE_DEPTH_MAX,
     NULL_SENTINEL,

@@ -9,8 +9,8 @@ import pydantic
 import pytest
 
 from flowfabric.codec import decode_value, encode_value
-from flowfabric.core.payload_edits import with_marks_of
-from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payloads.payload_edits import with_marks_of
+from flowfabric.core.payloads.payload_marks import without_marks
 
 BERLIN = datetime(2027, 1, 4, tzinfo=ZoneInfo("Europe/Berlin"))
 

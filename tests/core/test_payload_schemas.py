@@ -19,7 +19,7 @@ from flowfabric import Task
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.schemas import stated_schema
 from flowfabric.codec.type_schemas import schema_of
-from flowfabric.core.payload_schemas import STEPS_MAX, payload_misfit
+from flowfabric.core.payloads.payload_schemas import STEPS_MAX, payload_misfit
 
 
 class Payment(msgspec.Struct):

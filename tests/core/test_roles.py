@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flowfabric.contracts.journal import CompensationState, FailedTry, JournalEntry, JournalKind, ProcessUsage
-from flowfabric.core import roles
-from flowfabric.core.roles import Role
+from flowfabric.core.journal import roles
+from flowfabric.core.journal.roles import Role
 
 STEP, SLEEP, WAIT = JournalKind.STEP, JournalKind.SLEEP, JournalKind.WAIT
 PIECES = ["a", " ", ">", " > ", "\\", "[0]", "/1", "[", *roles.SUFFIXES.values(), "left at work"]

@@ -7,8 +7,8 @@ import pytest
 
 from flowfabric import Debounce, FlowFabric
 from flowfabric.codec import Encrypt, Offload
-from flowfabric.core.call_digests import ArgumentNames, call_digests, is_same_call
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.call_digests import ArgumentNames, call_digests, is_same_call
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.core.records import KeyReservation, key_for
 from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.engine.operations.lists import load_records

@@ -21,7 +21,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric.core.order import Event, Flag
+from flowfabric.core.journal.order import Event, Flag
 from flowfabric.reruns.activity import NoSlot
 from flowfabric.reruns.branches import BranchingRun
 from flowfabric.reruns.calls import Call, Timer

@@ -10,7 +10,7 @@ from flowfabric import Task, errors
 from flowfabric.client.exports import FORMATS
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.runs import ReadRunArgs
-from flowfabric.core.merge_patch import patch_document
+from flowfabric.core.payloads.merge_patch import patch_document
 from tests.server.calls import create
 from tests.server.conftest import ID
 from tests.server.links import PUBLIC, held

@@ -10,7 +10,7 @@ import pytest
 
 from flowfabric.codec import decode_value, encode_value
 from flowfabric.codec.type_schemas import schema_of
-from flowfabric.core.coded_payloads import Header, wrap
+from flowfabric.core.payloads.coded_payloads import Header, wrap
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms import WHOLE, field_errors, form_fields, form_payload
 

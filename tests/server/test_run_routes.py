@@ -14,7 +14,7 @@ import pytest
 from flowfabric import Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
 from flowfabric.contracts.runs import ReadRunArgs
-from flowfabric.core.payload_marks import CLASS_KEY
+from flowfabric.core.payloads.payload_marks import CLASS_KEY
 from flowfabric.core.records import Payload, key_for
 from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.engine import Engine

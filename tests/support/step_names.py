@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 
-from flowfabric.core import roles
+from flowfabric.core.journal import roles
 
 NAMES = [
     "items[0] charge",

@@ -7,7 +7,7 @@ import pytest
 
 from flowfabric import Task, errors
 from flowfabric.contracts import DelayExecutionArgs, ReadJournalArgs
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.testing import simulate
 from tests.support.simulations import everywhere, on
 

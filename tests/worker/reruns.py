@@ -3,8 +3,8 @@
 from flowfabric import FlowFabric
 from flowfabric.contracts import ExplainExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
-from flowfabric.core.order import decode_splice
-from flowfabric.core.roles import is_order_name
+from flowfabric.core.journal.order import decode_splice
+from flowfabric.core.journal.roles import is_order_name
 
 HOUR = 3_600
 

@@ -11,7 +11,7 @@ from flowfabric.contracts import DelayExecutionArgs, PublicState
 from flowfabric.contracts.journal import ReadJournalArgs, RecordStepArgs
 from flowfabric.contracts.leases import ClaimBatchArgs
 from flowfabric.core.indexes import JOURNAL
-from flowfabric.core.journal_formats import ALL_FORMATS
+from flowfabric.core.journal.journal_formats import ALL_FORMATS
 from flowfabric.engine.operations.journal import READ_AHEAD_ENTRIES
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.task.journal.journal import JournalCall

@@ -178,11 +178,11 @@ def shown_payload(data: bytes | None, size: int | None = None) -> str:
     if data is None:
         return ""
     if data.startswith(b"\x00"):
-        from flowfabric.core.coded_payloads import describe
+        from flowfabric.core.payloads.coded_payloads import describe
 
         data = (describe(data) or "").encode() or data
     if b"\t" in data and data.startswith((b"{", b"[", b'"')):
-        from flowfabric.core.payload_marks import without_marks
+        from flowfabric.core.payloads.payload_marks import without_marks
 
         data = without_marks(data, "json").rstrip(b" \t")
     try:

@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 from flowfabric.codec import Undecodable, Unencodable, encode_message
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.input_bindings import UNBOUND, Input, corrected_binding, current_binding, fill_alike
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.input_bindings import (
+    UNBOUND,
+    Input,
+    corrected_binding,
+    current_binding,
+    fill_alike,
+)
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import BoundCall, input_name_of
 from flowfabric.handlers.key_functions import KeyFunction, submitted_lock

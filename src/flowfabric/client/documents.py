@@ -11,7 +11,7 @@ from msgspec import UNSET, UnsetType
 from flowfabric.codec import JSON
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import RunningStep
-from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.core.projection import project
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import NamedArguments

@@ -13,7 +13,7 @@ from flowfabric.client.run_calls import Awaited, Ended, Open, Sender, handler_ca
 from flowfabric.codec import decode_value
 from flowfabric.contracts.replies import AwaitedValue, ReadNoteArgs, ReadReplyArgs, ReplyState, ReplyView
 from flowfabric.contracts.signals import DeliverSignalResult, SignalDuplicate
-from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.topics import ended_topic, value_topic
 from flowfabric.engine.outages import reading_values
 from flowfabric.reruns.branches import waiting_for_others

@@ -25,8 +25,8 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX, TAGS_MAX
 from flowfabric.contracts.options import OPTION_NAMES
 from flowfabric.contracts.overlap import with_size_at_most
 from flowfabric.contracts.policy import ExecutionPolicy
-from flowfabric.core.call_digests import named_digests, submitted_digests
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.call_digests import named_digests, submitted_digests
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, with_early_parts
 from flowfabric.engine.ids import StickyIds, execution_id_of
 from flowfabric.engine.outages import current_guard, may_pass

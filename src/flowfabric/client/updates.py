@@ -25,7 +25,7 @@ from flowfabric.contracts.notes import ReadNotesArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.streams import FRAMES_REMOVED, StreamFrame, TailFramesArgs
-from flowfabric.core.payload_marks import without_class_tags
+from flowfabric.core.payloads.payload_marks import without_class_tags
 from flowfabric.core.topics import execution_topic
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.util.json_text import exact_text, parse_exact

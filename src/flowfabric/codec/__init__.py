@@ -56,8 +56,8 @@ from flowfabric.codec.roundtrip import (
 )
 from flowfabric.codec.type_hints import name_of, union_members
 from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of
-from flowfabric.core.coded_payloads import coded_header, describe
-from flowfabric.core.payload_marks import (
+from flowfabric.core.payloads.coded_payloads import coded_header, describe
+from flowfabric.core.payloads.payload_marks import (
     FIELDWISE,
     LABELLED_ENDS,
     UNVALIDATED,

@@ -13,7 +13,7 @@ from flowfabric.codec import JSON, Undecodable, Unencodable, decode_accepted, de
 from flowfabric.codec.json_form import has_zone, parse_json, split_array, split_object, write_json
 from flowfabric.codec.roundtrip import restored, with_zones
 from flowfabric.codec.type_shapes import shape_of
-from flowfabric.core.payload_marks import split_labels, without_class_tags
+from flowfabric.core.payloads.payload_marks import split_labels, without_class_tags
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

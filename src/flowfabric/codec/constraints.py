@@ -31,7 +31,7 @@ from flowfabric.codec.json_marks import restore_unset
 from flowfabric.codec.roundtrip import is_equal
 from flowfabric.codec.type_hints import map_arguments, parts_of, union_members, without_metadata
 from flowfabric.codec.type_shapes import Form, collection_of, shape_of
-from flowfabric.core.payload_marks import UNSET, without_class_tags
+from flowfabric.core.payloads.payload_marks import UNSET, without_class_tags
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -1,7 +1,7 @@
 """Annotating a value's JSON with class names and with the Pydantic fields that were not set.
 
 This module adds these marks when encoding, and restores the unset fields after decoding.
-``core.payload_marks`` defines the format of the marks.
+``core.payloads.payload_marks`` defines the format of the marks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from flowfabric.codec.json_form import (
     parse_json,
     records_in,
 )
-from flowfabric.core.payload_marks import CLASS_KEY, UNSET, without_class_tags
+from flowfabric.core.payloads.payload_marks import CLASS_KEY, UNSET, without_class_tags
 
 _TOKENS: Final = re.compile(rb'("[^"\\]*+(?:\\.[^"\\]*+)*+")(:?)|\{(\})?|\}')
 """A pattern for a JSON string (with its colon, if it is a key), or the start or end of an object."""

@@ -54,7 +54,7 @@ from flowfabric.codec.type_shapes import (
     shape_of,
     subclasses_of,
 )
-from flowfabric.core.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET, without_class_tags
+from flowfabric.core.payloads.payload_marks import CLASS_KEY, CLASS_TAG, FIELDWISE, UNSET, without_class_tags
 
 Read: TypeAlias = "Callable[[bytes], Any]"
 

@@ -14,7 +14,13 @@ from pydantic import Secret, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 from pydantic_core import PydanticOmit
 
-from flowfabric.core.payload_schemas import ALIASES, CHECKED_KEYWORDS, COERCING, OTHER_NAMES, UNCHECKED
+from flowfabric.core.payloads.payload_schemas import (
+    ALIASES,
+    CHECKED_KEYWORDS,
+    COERCING,
+    OTHER_NAMES,
+    UNCHECKED,
+)
 
 _LENIENT_TYPES: Final = (
     "any",

@@ -32,7 +32,7 @@ from flowfabric.codec.json_form import (
 )
 from flowfabric.codec.json_readers import Checks, Reader, reader_of
 from flowfabric.codec.type_shapes import Form, Shape, shape_of, subclasses_of
-from flowfabric.core.payload_marks import without_class_tags
+from flowfabric.core.payloads.payload_marks import without_class_tags
 
 SECRET_MASK: Final = b"**********"
 """The placeholder that Pydantic writes instead of a secret."""

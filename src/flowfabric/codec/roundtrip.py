@@ -3,7 +3,7 @@
 JSON does not record classes, and a class may exclude fields from its JSON. This module therefore compares the
 original and the decoded value part by part. A part that only changed its type does not count as lost, because
 the reader asked for the new type. If the reader's type also allows the original type, a label appended to the
-JSON restores it (see ``core.payload_marks``).
+JSON restores it (see ``core.payloads.payload_marks``).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from flowfabric.codec.json_form import (
     zone_name,
 )
 from flowfabric.codec.type_shapes import Form, Shape, collection_of, shape_of
-from flowfabric.core.payload_marks import with_labels, without_class_tags
+from flowfabric.core.payloads.payload_marks import with_labels, without_class_tags
 
 _STANDARD_SUBCLASSES: Final = (datetime, bool, IPv4Interface, IPv6Interface)
 """The standard library classes that are encoded differently from their base classes."""

@@ -12,7 +12,7 @@ import msgspec
 from flowfabric.codec import require_type
 from flowfabric.codec.type_schemas import schema_of
 from flowfabric.contracts.limits import PAYLOAD_SCHEMA_CHARS_MAX
-from flowfabric.core.payload_schemas import unchecked_keywords
+from flowfabric.core.payloads.payload_schemas import unchecked_keywords
 from flowfabric.util.arguments import names
 
 log = logging.getLogger("flowfabric.worker")

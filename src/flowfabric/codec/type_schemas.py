@@ -26,7 +26,7 @@ from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import name_of, union_members
 from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of, subclasses_of
 from flowfabric.contracts.limits import JSON_CHARS_MAX
-from flowfabric.core.payload_schemas import (
+from flowfabric.core.payloads.payload_schemas import (
     ALIASES,
     COERCING,
     LISTS_ARGUMENTS,

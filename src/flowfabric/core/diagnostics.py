@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.predicates import hints_of
-from flowfabric.core.roles import Role, role_of
+from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
-from flowfabric.core.coded_payloads import describe
+from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.util.answer_tokens import CANDIDATE

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.payload_marks import without_marks
 
 if TYPE_CHECKING:
     from flowfabric.contracts.executions import CreateExecutionArgs

@@ -46,8 +46,8 @@ from flowfabric.contracts.runs import RunView
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import BufferSignalArgs, DeliverSignalArgs, ResumeSignal, SendSignalArgs
 from flowfabric.contracts.steps import RecordedStep
-from flowfabric.core.call_digests import submitted_digests
-from flowfabric.core.coded_payloads import (
+from flowfabric.core.payloads.call_digests import submitted_digests
+from flowfabric.core.payloads.coded_payloads import (
     MARKER,
     PARTS,
     Header,
@@ -57,7 +57,7 @@ from flowfabric.core.coded_payloads import (
     parts_of,
     wrap,
 )
-from flowfabric.core.payload_marks import array_length, embedded, joined_arrays, without_marks
+from flowfabric.core.payloads.payload_marks import array_length, embedded, joined_arrays, without_marks
 from flowfabric.engine.coded_inputs import unfit_inputs
 from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal

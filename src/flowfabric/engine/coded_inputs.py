@@ -13,7 +13,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.runs import FindRunArgs
-from flowfabric.core.declared_inputs import require_fitting_input
+from flowfabric.core.payloads.declared_inputs import require_fitting_input
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

@@ -34,7 +34,7 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.handlers.dependencies import dependencies_of

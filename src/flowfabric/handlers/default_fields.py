@@ -23,8 +23,8 @@ from flowfabric.codec.json_form import (
 )
 from flowfabric.codec.recorded import EMPTY_FACTORIES
 from flowfabric.codec.type_shapes import Form, Shape, shape_of
-from flowfabric.core.call_digests import default_checksum
-from flowfabric.core.payload_marks import ARGUMENTS, without_marks
+from flowfabric.core.payloads.call_digests import default_checksum
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
 from flowfabric.handlers import BoundCall
 
 if TYPE_CHECKING:

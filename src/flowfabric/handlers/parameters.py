@@ -1,8 +1,8 @@
 """A handler's parameters, and the conversion between its arguments and a stored input.
 
 An input has one of two forms. A *plain input* is one value, and its binding says which parameters it fills;
-see ``core.input_bindings``. A bound call is stored as an object with the encoding ``json+arguments``, which
-always means arguments by name.
+see ``core.payloads.input_bindings``. A bound call is stored as an object with the encoding
+``json+arguments``, which always means arguments by name.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from flowfabric.codec.json_form import fields_of
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.core.input_bindings import NO_INPUT, Input, Signature, new_binding
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.input_bindings import NO_INPUT, Input, Signature, new_binding
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.handlers.fields import Field, field_of, merged
 from flowfabric.handlers.signatures import (
     POSITIONAL,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from flowfabric.codec.json_form import fields_of, split_array, split_object, write_json
 from flowfabric.core.digests import content_digest
-from flowfabric.core.payload_marks import ARGUMENTS, CLASS_TAG, UNSET, without_marks
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, CLASS_TAG, UNSET, without_marks
 from flowfabric.handlers import BoundCall
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.core.order import Event, Flag
-from flowfabric.core.roles import key_of_label
+from flowfabric.core.journal.order import Event, Flag
+from flowfabric.core.journal.roles import key_of_label
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

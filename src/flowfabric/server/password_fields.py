@@ -19,7 +19,7 @@ from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.contracts.questions import QuestionsPage
 from flowfabric.contracts.reads import ExecutionContext, GetExecutionNamespaceArgs, ListExecutionsResult
 from flowfabric.contracts.runs import RunView
-from flowfabric.core.payload_schemas import ALIASES, LISTS_ARGUMENTS, OTHER_NAMES
+from flowfabric.core.payloads.payload_schemas import ALIASES, LISTS_ARGUMENTS, OTHER_NAMES
 from flowfabric.errors import InvalidInput
 from flowfabric.util.redaction import MASK
 

@@ -29,7 +29,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.schema import Form
 from flowfabric.contracts.streams import ReadFramesArgs, ReadSummaryArgs, TailFramesArgs
 from flowfabric.contracts.wire import from_wire, to_wire
-from flowfabric.core.call_digests import DIGEST_BYTES
+from flowfabric.core.payloads.call_digests import DIGEST_BYTES
 from flowfabric.core.registry import result_type_of
 from flowfabric.core.work import ComparedRequestId
 from flowfabric.server.auth import Role

@@ -14,8 +14,8 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.contracts.executions import TRACE_TAGS
-from flowfabric.core.coded_payloads import MARKER, header_of
 from flowfabric.core.digests import content_digest
+from flowfabric.core.payloads.coded_payloads import MARKER, header_of
 
 UNCOMPARED: Final = frozenset({
     "now", "created_at", "requested_at", "delay_until", "execution_deadline_at", "expires_at", "timeout_at",

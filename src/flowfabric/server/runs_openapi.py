@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.packed import JSON
 from flowfabric.contracts.schema import Form, Schema, Schemas
-from flowfabric.core.payload_schemas import LISTS_ARGUMENTS
+from flowfabric.core.payloads.payload_schemas import LISTS_ARGUMENTS
 from flowfabric.server.live.response import EVENT_STREAM
 from flowfabric.server.live.runs import RunUpdate
 from flowfabric.server.openapi import describe_route, document_of

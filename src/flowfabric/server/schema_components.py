@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from flowfabric.contracts.schema import COMPONENTS, Schema
-from flowfabric.core.payload_schemas import referenced_part
+from flowfabric.core.payloads.payload_schemas import referenced_part
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,7 +15,7 @@ from flowfabric.client.runs import ENDED
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.signals import SignalAccepted, SignalEffect
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.payload_schemas import VALIDATED
+from flowfabric.core.payloads.payload_schemas import VALIDATED
 from flowfabric.core.topics import execution_topic
 
 if TYPE_CHECKING:

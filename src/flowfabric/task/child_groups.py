@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.contracts.children import (
     ChildGroupEntry,
 )
-from flowfabric.core.roles import Role, role_of
+from flowfabric.core.journal.roles import Role, role_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable

@@ -18,9 +18,9 @@ from flowfabric.codec.json_form import has_zone
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.recorded import runs_own_code, written
 from flowfabric.codec.roundtrip import is_equal, with_zones
-from flowfabric.core.contract import Rule, type_misfit
-from flowfabric.core.payload_marks import without_marks
-from flowfabric.core.roles import STATE_COPY_SUFFIX, Role
+from flowfabric.core.journal.contract import Rule, type_misfit
+from flowfabric.core.journal.roles import STATE_COPY_SUFFIX, Role
+from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.reruns.calls import engine_code
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.roundtrip import is_equal
 from flowfabric.contracts.journal import FORMAT_4
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, current_branch, framework_branch
 from flowfabric.task.base import runtime_of

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from flowfabric.core.cron import scheduled_time
-from flowfabric.core.merge_patch import EMPTY_DOCUMENT
+from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT
 from flowfabric.errors import InvalidInput
 from flowfabric.task.task import Task
 

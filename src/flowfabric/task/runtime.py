@@ -14,7 +14,7 @@ from flowfabric import errors
 from flowfabric.contracts.executions import DelayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.limits import EARLIER_REQUESTS_MAX
-from flowfabric.core.merge_patch import EMPTY_DOCUMENT
+from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.reruns.branches import Branch, Try, is_inside_step
 from flowfabric.reruns.ordering.gate import Gate

@@ -25,10 +25,10 @@ from flowfabric.codec import (
 )
 from flowfabric.contracts.limits import RESULT_BYTES_MAX
 from flowfabric.contracts.locks import ReadLockArgs
-from flowfabric.core.coded_payloads import CODED
-from flowfabric.core.contract import type_misfit
 from flowfabric.core.filters import digest
-from flowfabric.core.roles import STATE_COPY_SUFFIX, Role, call_digest, role_of
+from flowfabric.core.journal.contract import type_misfit
+from flowfabric.core.journal.roles import STATE_COPY_SUFFIX, Role, call_digest, role_of
+from flowfabric.core.payloads.coded_payloads import CODED
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:

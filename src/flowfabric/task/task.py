@@ -30,7 +30,7 @@ from flowfabric.contracts.suspensions import (
     SuspensionReasonCode,
     UsePendingWaitpoint,
 )
-from flowfabric.core.roles import JournalKey
+from flowfabric.core.journal.roles import JournalKey
 from flowfabric.task.base import Claimed
 from flowfabric.task.calls import (
     child_runs,

@@ -23,9 +23,9 @@ from flowfabric.contracts.check import check
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
-from flowfabric.core.coded_payloads import CODED
-from flowfabric.core.journal_formats import ALL_FORMATS
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.journal.journal_formats import ALL_FORMATS
+from flowfabric.core.payloads.coded_payloads import CODED
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4

@@ -11,8 +11,8 @@ from flowfabric.audit import audit
 from flowfabric.client.runs import ENDED
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.streams import AppendFrameArgs
+from flowfabric.core.journal.roles import Role
 from flowfabric.core.registry import RULES
-from flowfabric.core.roles import Role
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.testing import Simulation, Stuck
 from flowfabric.testing.simulation.answers import open_waits

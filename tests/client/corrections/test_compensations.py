@@ -13,7 +13,7 @@ import pytest
 
 from flowfabric import Depends, Fatal, FlowFabric, Task, errors
 from flowfabric.codec import Encrypt
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.testing.dump import dump
 from tests.support.simulations import everywhere
 from tests.worker.reruns import entries_of, why
@@ -234,7 +234,7 @@ async def test_under_encryption_the_digest_is_keyed(simulating):
 
 
 async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating, monkeypatch):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     ordering(ff)
     async with simulating(ff) as sim:
         run = await ff.submit("order", Order(100))

@@ -183,7 +183,7 @@ async def test_a_fork_from_before_the_state_was_used_suits_any_state(ff, sim):
 @pytest.mark.parametrize("result", ["child", "caught failure", "question", "earlier format"])
 async def test_every_sort_of_result_ties_a_journal_to_the_state(ff, simulating, monkeypatch, result):
     if result == "earlier format":
-        monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+        monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     writer, child = depositing(ff, [], lock="a"), ff.handler(lambda: None, name="child")
 
     @ff.handler(lock="a")
@@ -234,7 +234,7 @@ async def test_a_note_or_a_tag_relies_on_the_state_that_was_read_before_it(ff, s
 async def test_a_journal_of_an_earlier_format_moves_between_locks_without_a_state(
     ff, simulating, monkeypatch, *, door, lock, with_state
 ):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     outage = []
     deposit = depositing(ff, outage, reads_early=True, lock=by_account)
     async with simulating(ff) as sim:

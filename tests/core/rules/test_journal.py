@@ -9,7 +9,7 @@ from flowfabric.contracts.journal import JournalKind, RecordSleepArgs
 from flowfabric.contracts.limits import U32_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.indexes import JOURNAL
-from flowfabric.core.journal_pointer import journal_pointer, parse_journal_pointer
+from flowfabric.core.journal.journal_pointer import journal_pointer, parse_journal_pointer
 from flowfabric.core.records import JournalRecord, Signal, Suspension, journal_identity
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.rules.shared.transitions import interrupt_attempt, make_runnable, release_lease

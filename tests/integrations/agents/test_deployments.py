@@ -81,7 +81,7 @@ async def test_a_run_whose_finished_turn_would_change_waits_for_the_earlier_tool
 
 
 async def test_a_call_in_a_journal_of_format_3_does_not_get_a_later_turns_record(monkeypatch, caplog):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     paid = []
     ff, chat = shop(paid, None, bound=50)
     async with simulate(ff) as sim:
@@ -99,7 +99,7 @@ async def test_a_call_in_a_journal_of_format_3_does_not_get_a_later_turns_record
 
 @pytest.mark.parametrize("journal_format", [2, 3, 4, 5])
 async def test_a_change_that_leaves_finished_turns_alone_applies_to_later_ones(monkeypatch, journal_format):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     paid = []
     ff, chat = shop(paid, 1, bound=50)
     async with simulate(ff) as sim:

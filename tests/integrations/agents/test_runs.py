@@ -197,7 +197,7 @@ async def test_steps_have_the_names_of_stored_journals(
     ff, sim, calls, monkeypatch, *, has_old_names, expected
 ):
     if has_old_names:
-        monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 2)
+        monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 2)
     agent = delegating(calls, "lead", scripted(calls, ["price a", "price b", "pay c"], name="aide"))
 
     @ff.handler

@@ -86,7 +86,7 @@ def refunding(paid, *, takes_model):
 async def test_an_edit_leaves_the_other_arguments_as_they_were_shown(
     ff, sim, monkeypatch, *, takes_model, journal_format
 ):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     paid = []
     run = await submit(ff, refunding(paid, takes_model=takes_model), approval={"editable": True})
     await sim.settle()
@@ -132,7 +132,7 @@ async def paying(ff, sim, paid, sent):
 @pytest.mark.parametrize("journal_format", [3, 4])
 @pytest.mark.parametrize("to", [{"ann": 9}, {}, {"bob": 5}, {"bob": 9, "ann": 1}, {"cy": 1}])
 async def test_an_edit_replaces_keys_that_validation_has_respelled(ff, sim, monkeypatch, to, journal_format):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     paid = []
     run = await paying(ff, sim, paid, {"to": {"Bob": 9, "Cy": 1}})
     await run.approve("pay", by="ada", arguments={"payout": {"to": to, "dry_run": False}, "memo": "a"})

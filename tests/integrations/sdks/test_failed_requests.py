@@ -212,7 +212,7 @@ async def test_an_answer_that_cannot_be_recorded_is_paid_once(ff, sim):
 
 @pytest.mark.parametrize(("journal_format", "requests"), [(4, 1), (3, 6)])
 async def test_a_server_may_forbid_a_resend(ff, outcome, rerun, monkeypatch, *, journal_format, requests):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     site = Site(lambda _: httpx.Response(503, headers={"retry-after": "1", "x-should-retry": "false"}))
 
     @ff.handler
@@ -232,7 +232,7 @@ async def test_a_server_may_forbid_a_resend(ff, outcome, rerun, monkeypatch, *, 
 async def test_the_status_error_of_a_hook_is_resent_like_a_response(
     ff, outcome, rerun, monkeypatch, *, stream, statuses, journal_format, expected
 ):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     script = [httpx.Response(status, headers={"retry-after": "60"}) for status in statuses]
     site = Site(lambda _: httpx.Response(200, text="ok"), script)
 

@@ -295,7 +295,7 @@ class Parts(httpx.SyncByteStream, httpx.AsyncByteStream):
 async def test_a_rerun_reads_a_stream_in_the_same_chunks(
     ff, outcome, rerun, monkeypatch, *, journal_format, error
 ):
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", journal_format)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     site, seen, saved = Site(lambda _: httpx.Response(200, stream=Parts(error))), [], []
 
     async def save(part: bytes) -> None:

@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from flowfabric import FlowFabric, Task
-from flowfabric.core.contract import Rule
+from flowfabric.core.journal.contract import Rule
 from flowfabric.testing import simulate
 from tests.project.docs.pages import blocks
 from tests.project.tree import ROOT

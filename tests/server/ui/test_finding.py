@@ -13,8 +13,8 @@ from flowfabric import Flow, FlowFabric, Task, errors
 from flowfabric.contracts.events import ReadOperatorLogArgs
 from flowfabric.contracts.executions import ReplayExecutionArgs
 from flowfabric.contracts.ids import short_execution_id
-from flowfabric.core.coded_payloads import Header, wrap
 from flowfabric.core.filters import text_prefix
+from flowfabric.core.payloads.coded_payloads import Header, wrap
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, entry_for
 from flowfabric.server.ui.formats import summary

@@ -693,7 +693,7 @@ async def test_an_async_handler_may_block_its_loop_with_a_call(ff):
 @pytest.fixture
 def old_release(monkeypatch):
     """Until this is undone, workers begin journals of format 2, without entries for calls to other runs."""
-    monkeypatch.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 2)
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 2)
     monkeypatch.setattr(invocation, "JournalledCalls", lambda _: None)
     return monkeypatch
 
@@ -725,7 +725,7 @@ async def test_a_journal_of_format_3_gets_past_a_change_of_settings(ff, sim, old
         await task.step("between", done.update, ["between"])
         await task.sleep(2 * HOUR)
 
-    old_release.setattr("flowfabric.core.journal_formats.JOURNAL_FORMAT", 3)
+    old_release.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     run = await start(ff, body)
     await sim.advance(HOUR)
     old_release.setattr(invocation, "JournalledCalls", JournalledCalls)

@@ -11,7 +11,7 @@ from flowfabric import Task, errors
 from flowfabric.cli.verbs.journal import journal_rows
 from flowfabric.contracts import RecordStepArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core import roles
+from flowfabric.core.journal import roles
 from flowfabric.task.base import runtime_of
 from tests.support.step_names import every_name
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, why

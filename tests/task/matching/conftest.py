@@ -1,6 +1,6 @@
 import pytest
 
-from flowfabric.core import journal_formats
+from flowfabric.core.journal import journal_formats
 
 
 @pytest.fixture(params=[False, True], ids=["format 5", "format 4"])

@@ -11,7 +11,7 @@ import pytest
 from flowfabric import FlowFabric, SignalTimeout, SyncTask, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.contracts.journal import ReadJournalArgs
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.testing import simulate
 from tests.task.matching.failing_steps import SHAPES, after_except, failing, in_except
 

@@ -59,7 +59,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import ExecutionWaived, WaiveExecutionArgs
 from flowfabric.core.instants import shown_time
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import ExecutionNotEligible
 

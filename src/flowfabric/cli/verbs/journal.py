@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.instants import shown_time
-from flowfabric.core.roles import Role, parts_of, role_of, unescape
+from flowfabric.core.journal.roles import Role, parts_of, role_of, unescape
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -31,7 +31,7 @@ from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.options import Subject, flags_of
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import StoreError
 
 if TYPE_CHECKING:

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.core.contract import drift_message, shown_call
 from flowfabric.core.explain.blockers import explain_blocked
 from flowfabric.core.explain.endings import explain_ended
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
 from flowfabric.core.explain.workers import explain_active, explain_queued
+from flowfabric.core.journal.contract import drift_message, shown_call
 from flowfabric.core.records import execution_of_ticket
 from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.replays import replay_cap

@@ -10,6 +10,7 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.flows import EdgeSnapshot
 from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.core.instants import relative_words
+from flowfabric.core.journal.roles import step_title
 from flowfabric.core.records import (
     ChildGroup,
     CompensatingChildren,
@@ -22,7 +23,6 @@ from flowfabric.core.records import (
     Waitpoint,
     WorkerRegistration,
 )
-from flowfabric.core.roles import step_title
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -9,8 +9,8 @@ from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.held_back import with_hold_back
 from flowfabric.core.instants import duration_words
-from flowfabric.core.journal_formats import can_read, registered_formats
-from flowfabric.core.roles import step_title
+from flowfabric.core.journal.journal_formats import can_read, registered_formats
+from flowfabric.core.journal.roles import step_title
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.core.vocabulary import LeaseState

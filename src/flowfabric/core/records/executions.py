@@ -911,7 +911,7 @@ class KeyReservation(Record):
     This is used only for submissions by handler name. It is empty if it would equal ``digest``.
     """
     call_digests: tuple[bytes, ...] = ()
-    """The digests of the request's arguments; see ``core.call_digests``. Empty before format 4."""
+    """The digests of the request's arguments; see ``core.payloads.call_digests``. Empty before format 4."""
     option_digests: tuple[bytes, ...] = ()
     """The digests of the request without its input: as sent, as the caller gave it, and as declared."""
     given_digest: bytes = b""

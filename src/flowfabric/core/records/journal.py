@@ -33,7 +33,10 @@ class JournalRecord(Record):
     fingerprint: int = 0
     basis: int = 0
     role: str = ""
-    """The value of a ``core.roles.Role``. Empty in the entries that releases before format 4 have written."""
+    """The value of a ``core.journal.roles.Role``.
+
+    Empty in the entries that releases before format 4 have written.
+    """
     full_name: str = ""
     input_revision: int = 0
     follows_state: bool = False

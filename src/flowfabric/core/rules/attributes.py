@@ -22,9 +22,9 @@ from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.limits import TAGS_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Execution, in_order
 from flowfabric.core.registry import rule
-from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action

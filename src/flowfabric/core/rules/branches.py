@@ -43,7 +43,7 @@ from flowfabric.contracts.suspensions import (
 )
 from flowfabric.core.conditions import required_signal_names
 from flowfabric.core.events import Family
-from flowfabric.core.journal_pointer import journal_pointer
+from flowfabric.core.journal.journal_pointer import journal_pointer
 from flowfabric.core.questions import is_approval
 from flowfabric.core.records import (
     KEYRING_ID,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.core.events import Family
+from flowfabric.core.journal.roles import JournalKey, is_digest, unescape
 from flowfabric.core.records import JournalRecord, journal_identity
-from flowfabric.core.roles import JournalKey, is_digest, unescape
 from flowfabric.core.rules.shared.transitions import publish
 
 if TYPE_CHECKING:

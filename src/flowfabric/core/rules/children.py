@@ -47,6 +47,7 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase, PublicState, TerminalOutcome
 from flowfabric.core.events import Family
+from flowfabric.core.journal.roles import Role, checked_role, enclosing_calls
 from flowfabric.core.origins import seed_under
 from flowfabric.core.records import (
     Blocker,
@@ -64,7 +65,6 @@ from flowfabric.core.records import (
 )
 from flowfabric.core.records.children import child_number
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.roles import Role, checked_role, enclosing_calls
 from flowfabric.core.rules.branches import child_group, wake
 from flowfabric.core.rules.corrections import apply_options
 from flowfabric.core.rules.declarations import with_declaration

@@ -19,8 +19,8 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
-from flowfabric.core.declared_inputs import declared_signature, input_of, require_fitting_input
-from flowfabric.core.input_bindings import corrected_binding, fill_alike
+from flowfabric.core.payloads.declared_inputs import declared_signature, input_of, require_fitting_input
+from flowfabric.core.payloads.input_bindings import corrected_binding, fill_alike
 from flowfabric.core.policies import merge_policies
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule

@@ -26,17 +26,17 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.limits import TAGS_MAX, WORKER_TTL_MS
 from flowfabric.contracts.overlap import with_size_at_most
-from flowfabric.core.call_digests import (
+from flowfabric.core.payloads.call_digests import (
     call_digests,
     declared_names,
     named_digests,
     submitted_digests,
     with_reduced,
 )
-from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.declared_inputs import declared_binding, input_of, require_fitting_input
-from flowfabric.core.input_bindings import UNBOUND
-from flowfabric.core.payload_schemas import max_items
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.declared_inputs import declared_binding, input_of, require_fitting_input
+from flowfabric.core.payloads.input_bindings import UNBOUND
+from flowfabric.core.payloads.payload_schemas import max_items
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
     Key,
@@ -132,7 +132,7 @@ def with_binding(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
 
 
 def call_digests_of(work: Work, args: CreateExecutionArgs) -> tuple[bytes, ...]:
-    """Return the digests of a submission's arguments; see ``core.call_digests``.
+    """Return the digests of a submission's arguments; see ``core.payloads.call_digests``.
 
     If the submitter lacks the handler, the parameter names come from the declarations, provided that all
     agree on them.

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
-from flowfabric.core.coded_payloads import Parts, coded_header, wrap_parts
-from flowfabric.core.input_bindings import UNBOUND
 from flowfabric.core.instants import shown_time
 from flowfabric.core.merges import inherited_overlap
 from flowfabric.core.origins import seed_under
-from flowfabric.core.payload_marks import embedded
+from flowfabric.core.payloads.coded_payloads import Parts, coded_header, wrap_parts
+from flowfabric.core.payloads.input_bindings import UNBOUND
+from flowfabric.core.payloads.payload_marks import embedded
 from flowfabric.core.records import Ending, Execution, Message, Payload, key_for
 from flowfabric.core.rules.declarations import declarations_key, with_declaration
 from flowfabric.core.rules.forks import TAGS_LEFT_OUT

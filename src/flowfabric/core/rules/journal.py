@@ -28,7 +28,8 @@ from flowfabric.contracts.journal import (
     StepRecorded,
 )
 from flowfabric.contracts.signals import ResumeSignal
-from flowfabric.core.journal_pointer import parse_journal_pointer
+from flowfabric.core.journal.journal_pointer import parse_journal_pointer
+from flowfabric.core.journal.roles import Role, checked_role
 from flowfabric.core.records import (
     Execution,
     JournalRecord,
@@ -40,7 +41,6 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import no_subject, rule
-from flowfabric.core.roles import Role, checked_role
 from flowfabric.core.rules.call_reports import report_calls
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping

@@ -11,10 +11,10 @@ from flowfabric import errors
 from flowfabric.contracts.limits import NOTES_BYTES_MAX
 from flowfabric.contracts.notes import NotesDocument, NotesWritten, ReadNotesArgs, WriteNotesArgs
 from flowfabric.contracts.replies import ReadNoteArgs, ReplyView
-from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
+from flowfabric.core.journal.roles import Role
+from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.records import Execution, Key, Notes, key_for
 from flowfabric.core.registry import rule
-from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.replies import note_view

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.children import ChildGroupEntry
+from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.core.records import Execution, with_bit
-from flowfabric.core.roles import Role, role_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

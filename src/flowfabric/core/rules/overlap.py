@@ -22,11 +22,11 @@ from flowfabric.contracts.ids import partition_of
 from flowfabric.contracts.limits import IDEMPOTENCY_WINDOW_MS, PAYLOAD_BYTES_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
-from flowfabric.core.coded_payloads import Parts, coded_header, parts_of, wrap_parts
 from flowfabric.core.commands import NoteJoinedKeyArgs, Overlapped, SubmitOverlappingArgs
 from flowfabric.core.filters import OVERLAP, SUPERSEDED_BY, digest
 from flowfabric.core.merges import CLOSED, key_window_ms, options_digest, with_key_window, with_tags
-from flowfabric.core.payload_marks import array_length, joined_arrays
+from flowfabric.core.payloads.coded_payloads import Parts, coded_header, parts_of, wrap_parts
+from flowfabric.core.payloads.payload_marks import array_length, joined_arrays
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import (
     Dedup,

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.replies import ReadReplyArgs, ReplyState, ReplyView, ReplyWritten, WriteReplyArgs
+from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Key, Reply, key_for
 from flowfabric.core.registry import execution_subject, no_subject, rule
-from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.replies import answer_request, reply_view

@@ -25,7 +25,7 @@ from flowfabric.contracts.streams import (
     SummaryMode,
 )
 from flowfabric.core.commands import ExpireLiveFramesArgs, Settled
-from flowfabric.core.merge_patch import EMPTY_DOCUMENT, patch_document
+from flowfabric.core.payloads.merge_patch import EMPTY_DOCUMENT, patch_document
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, StreamMeta, StreamSummary, key_for
 from flowfabric.core.registry import no_subject, rule

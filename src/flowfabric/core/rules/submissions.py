@@ -28,7 +28,6 @@ from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.contracts.states import BlockingReason
 from flowfabric.core import records
-from flowfabric.core.call_digests import DIGEST_BYTES, have_same_defaults, is_same_call
 from flowfabric.core.commands import (
     KeyReserved,
     RebindIdempotencyKeyArgs,
@@ -40,7 +39,8 @@ from flowfabric.core.events import Family
 from flowfabric.core.indexes import requirement_of
 from flowfabric.core.merges import CLOSED, key_window_ms
 from flowfabric.core.origins import compared_input, key_seed_of
-from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payloads.call_digests import DIGEST_BYTES, have_same_defaults, is_same_call
+from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.core.policies import SUBMISSION_TIME_FIELDS, idempotency_window_ms, resolve_names
 from flowfabric.core.records import (
     Execution,

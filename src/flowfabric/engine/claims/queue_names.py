@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.indexes import DIGEST_MARK, ELIGIBLE, SEPARATOR, index_scope
-from flowfabric.core.journal_formats import ALL_FORMATS
+from flowfabric.core.journal.journal_formats import ALL_FORMATS
 from flowfabric.core.records import HANDLER, VERSION_MARK, Execution, handler_for, key_for
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, WORKERS
-from flowfabric.core.journal_formats import registered_formats
+from flowfabric.core.journal.journal_formats import registered_formats
 from flowfabric.core.records import WorkerRegistration, key_for
 from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.stores.notifications import worker_digest

@@ -17,7 +17,8 @@ from flowfabric.core import indexes
 from flowfabric.core.explain import explain, named_executions
 from flowfabric.core.explain.facts import Facts
 from flowfabric.core.indexes import eligible_scope, index_rows, index_scope
-from flowfabric.core.journal_formats import registered_formats
+from flowfabric.core.journal.journal_formats import registered_formats
+from flowfabric.core.journal.roles import SUFFIXES, Role
 from flowfabric.core.records import (
     ChildGroup,
     CompensatingChildren,
@@ -34,7 +35,6 @@ from flowfabric.core.records import (
     kind_identity,
     lane_identity,
 )
-from flowfabric.core.roles import SUFFIXES, Role
 from flowfabric.core.rules.flows.joins import IMPOSSIBLE, PENDING
 from flowfabric.core.rules.lanes import under_lane
 from flowfabric.core.rules.rollback.compensations import CHILDREN_FIRST

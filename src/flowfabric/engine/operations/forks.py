@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.contracts.forks import ExecutionForked, ForkExecutionArgs
 from flowfabric.contracts.limits import SUBMIT_BYTES_MAX
-from flowfabric.core import roles
 from flowfabric.core.commands import CopyJournalArgs
 from flowfabric.core.filters import failure_step_of
 from flowfabric.core.indexes import JOURNAL, index_scope
-from flowfabric.core.order import Flag, decode_splice
+from flowfabric.core.journal import roles
+from flowfabric.core.journal.order import Flag, decode_splice
+from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Execution, JournalRecord, key_for
-from flowfabric.core.roles import Role
 from flowfabric.core.rules.forks import refuse_undone
 from flowfabric.core.rules.journal import journal_entry, published_waitpoint_id
 from flowfabric.engine.operations.lists import index_pages, require_execution

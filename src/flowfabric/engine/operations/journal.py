@@ -18,8 +18,8 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.leases import ClaimedWork
 from flowfabric.core.indexes import JOURNAL, index_scope
+from flowfabric.core.journal.roles import is_order_name, unescape
 from flowfabric.core.records import Execution, JournalRecord, key_for
-from flowfabric.core.roles import is_order_name, unescape
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.state import is_eligible
 from flowfabric.core.vocabulary import Continuation

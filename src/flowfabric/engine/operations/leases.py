@@ -27,7 +27,6 @@ from flowfabric.contracts.leases import (
     WorkGranted,
 )
 from flowfabric.contracts.partitions import Partition
-from flowfabric.core.coded_payloads import CODED
 from flowfabric.core.commands import (
     BlockForHeadroomArgs,
     CandidateClaimed,
@@ -36,8 +35,9 @@ from flowfabric.core.commands import (
     QueueByFormatArgs,
 )
 from flowfabric.core.indexes import SEPARATOR
-from flowfabric.core.journal_formats import ALL_FORMATS, claimed_formats
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.journal.journal_formats import ALL_FORMATS, claimed_formats
+from flowfabric.core.payloads.coded_payloads import CODED
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.core.records import Execution, QuotaPolicy, key_for, kind_of
 from flowfabric.core.rules.leases.claim import HEAD_START_MS
 from flowfabric.core.rules.shared.fencing import is_leased

@@ -10,7 +10,7 @@ from flowfabric.contracts.policy import capabilities_match
 from flowfabric.core import indexes
 from flowfabric.core.commands import RetryHeldBackArgs, Settled, UnblockRouteArgs
 from flowfabric.core.indexes import index_scope
-from flowfabric.core.journal_formats import can_read, registered_formats
+from flowfabric.core.journal.journal_formats import can_read, registered_formats
 from flowfabric.core.records import Execution, WorkerRegistration
 from flowfabric.core.rules.executions.block import route_blocker
 from flowfabric.core.vocabulary import BlockerKind

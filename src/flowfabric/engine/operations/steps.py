@@ -9,8 +9,8 @@ import msgspec
 from flowfabric.contracts.journal import FORMAT_3
 from flowfabric.contracts.steps import ReadStepsArgs, RecordedStep, RecordedSteps, StepOrder
 from flowfabric.core.indexes import JOURNAL, index_scope
+from flowfabric.core.journal.roles import is_listed_step, shown_parts
 from flowfabric.core.records import JournalRecord, key_for
-from flowfabric.core.roles import is_listed_step, shown_parts
 from flowfabric.engine.operations.journal import PAGE_ENTRIES
 from flowfabric.engine.operations.lists import index_pages, load_all, require_execution
 from flowfabric.engine.operations.registry import operation

@@ -27,7 +27,7 @@ from flowfabric.contracts.executions import (
 from flowfabric.core.commands import NoteJoinedKeyArgs, RebindIdempotencyKeyArgs, ReserveIdempotencyKeyArgs
 from flowfabric.core.filters import key_term
 from flowfabric.core.indexes import TAGGED, index_scope
-from flowfabric.core.input_bindings import UNBOUND
+from flowfabric.core.payloads.input_bindings import UNBOUND
 from flowfabric.core.policies import idempotency_window_ms
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.rules.declarations import without_input_check

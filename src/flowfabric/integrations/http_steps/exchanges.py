@@ -15,7 +15,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from flowfabric.codec import Unencodable
-from flowfabric.core.contract import Rule
+from flowfabric.core.journal.contract import Rule
 from flowfabric.integrations.http_steps.credentials import (
     ROUTING_COOKIES,
     Credentials,

@@ -6,7 +6,7 @@ import asyncio
 import heapq
 from typing import TYPE_CHECKING, NamedTuple
 
-from flowfabric.core.order import Event, Flag, key_digest
+from flowfabric.core.journal.order import Event, Flag, key_digest
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import Call, Moment, Timer, next_tick
 

@@ -6,8 +6,8 @@ import itertools
 import time
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.core.order import Event, Flag
-from flowfabric.core.roles import is_digest
+from flowfabric.core.journal.order import Event, Flag
+from flowfabric.core.journal.roles import is_digest
 from flowfabric.reruns.awaits import State, thread_states
 from flowfabric.reruns.calls import OWN_KINDS, READINGS, SLEEP, Call, Timer, anchor_and_kind
 from flowfabric.reruns.ordering.permits import advance_permit

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from flowfabric.core.contract import Rule
-from flowfabric.core.order import Event, Flag
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.order import Event, Flag
 from flowfabric.reruns.calls import SLEEP, Call, Timer
 
 if TYPE_CHECKING:

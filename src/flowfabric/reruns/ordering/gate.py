@@ -20,7 +20,7 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.core.order import Flag, key_digest
+from flowfabric.core.journal.order import Flag, key_digest
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import FIRST, REPEATS_MAX, SLEEP, Call, Timer, next_tick
 from flowfabric.reruns.interrupts import Interrupt

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
 
-from flowfabric.core.order import Event, Flag
+from flowfabric.core.journal.order import Event, Flag
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping

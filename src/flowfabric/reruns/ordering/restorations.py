@@ -9,7 +9,7 @@ import asyncio
 from bisect import insort
 from typing import TYPE_CHECKING
 
-from flowfabric.core.order import Event, Flag, Splice
+from flowfabric.core.journal.order import Event, Flag, Splice
 from flowfabric.reruns.ordering.order import Order, Place
 
 if TYPE_CHECKING:

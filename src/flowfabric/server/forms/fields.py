@@ -9,8 +9,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.core.payload_marks import without_class_tags
-from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.payloads.payload_marks import without_class_tags
+from flowfabric.core.payloads.payload_schemas import payload_misfit
 from flowfabric.server.forms.numbers import parse_number, require_unambiguous
 from flowfabric.server.forms.schemas import NULL, Limits, Schema, resolve
 from flowfabric.util.json_members import repeated_member

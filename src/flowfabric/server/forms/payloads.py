@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from flowfabric.core.payload_edits import with_marks_of
-from flowfabric.core.payload_marks import CLASS_KEY, split_labels
+from flowfabric.core.payloads.payload_edits import with_marks_of
+from flowfabric.core.payloads.payload_marks import CLASS_KEY, split_labels
 from flowfabric.errors import InvalidInput
 from flowfabric.server.forms.fields import Control, FormField
 from flowfabric.server.forms.schemas import NULL, Schema, parse_schema, resolve

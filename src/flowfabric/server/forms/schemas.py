@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from flowfabric.core.payload_schemas import ALIASES, COERCING, UNCHECKED
+from flowfabric.core.payloads.payload_schemas import ALIASES, COERCING, UNCHECKED
 
 NULL: Final = "null"
 REFERENCES_MAX: Final = 16

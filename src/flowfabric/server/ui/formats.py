@@ -11,7 +11,7 @@ import msgspec
 
 from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.core.coded_payloads import describe
+from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.util.json_text import exact_text, indented, parse_exact
 
 PAYLOAD_CHARS_MAX: Final = 16_000

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, QuestionInfo
 from flowfabric.contracts.signals import SignalDuplicate
-from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.payloads.payload_schemas import payload_misfit
 from flowfabric.core.rules.signals.approvals import require_valid_vote
 from flowfabric.server.forms import is_outdated, question_fields, question_payload, recorded_numbers
 from flowfabric.server.problems import refused

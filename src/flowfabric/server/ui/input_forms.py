@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.core.declared_inputs import declared_signature
-from flowfabric.core.input_bindings import UNBOUND, Input, Signature, current_binding
-from flowfabric.core.payload_edits import with_marks_of
-from flowfabric.core.payload_marks import ARGUMENTS, embedded, split_labels
+from flowfabric.core.payloads.declared_inputs import declared_signature
+from flowfabric.core.payloads.input_bindings import UNBOUND, Input, Signature, current_binding
+from flowfabric.core.payloads.payload_edits import with_marks_of
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, embedded, split_labels
 from flowfabric.server.forms import InvalidForm
 from flowfabric.server.forms.payloads import FIELDS_MAX, Form, members_of, object_of
 from flowfabric.server.forms.schemas import parse_schema

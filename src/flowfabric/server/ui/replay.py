@@ -11,7 +11,7 @@ from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, Replay
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.input_forms import ArgumentsForm

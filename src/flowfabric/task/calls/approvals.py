@@ -33,8 +33,8 @@ from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import BRANCH_WAITS_MAX
 from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, RequestApprovalArgs
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
-from flowfabric.core.contract import type_misfit
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.contract import type_misfit
+from flowfabric.core.journal.roles import Role
 from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
 from flowfabric.task.calls.call_questions import CallQuestion, question_about, question_text

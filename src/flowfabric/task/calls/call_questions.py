@@ -12,8 +12,8 @@ from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.json_form import split_object
 from flowfabric.codec.type_schemas import arguments_schema
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
-from flowfabric.core.payload_edits import with_marks_of
-from flowfabric.core.payload_marks import ARGUMENTS, without_marks
+from flowfabric.core.payloads.payload_edits import with_marks_of
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
 from flowfabric.core.questions import is_same_json
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import Handler

@@ -17,7 +17,7 @@ from flowfabric import errors
 from flowfabric.client.runs import Run
 from flowfabric.client.submissions import require_options
 from flowfabric.contracts.children import CancelChildrenArgs
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.handlers import unbound
 from flowfabric.reruns.branches import current_branch
 from flowfabric.task.calls.children import Group
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.contracts.runs import RunView
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.handlers import Handler, Target
     from flowfabric.task.runtime import Runtime
 

@@ -28,8 +28,8 @@ from flowfabric.contracts.journal import ReadJournalArgs
 from flowfabric.contracts.limits import CHILDREN_MAX, CHILDREN_PER_COMMIT, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.contract import Rule, type_misfit
-from flowfabric.core.roles import Role, owner_of, role_of, split
+from flowfabric.core.journal.contract import Rule, type_misfit
+from flowfabric.core.journal.roles import Role, owner_of, role_of, split
 from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import current_lineage, current_members, current_tries, is_inside_step

@@ -15,7 +15,7 @@ import msgspec
 
 from flowfabric.codec import require_size
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
-from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.errors import InvalidInput

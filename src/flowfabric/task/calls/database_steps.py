@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric.codec import Undecodable
-from flowfabric.core.contract import type_misfit
+from flowfabric.core.journal.contract import type_misfit
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.branches import Try

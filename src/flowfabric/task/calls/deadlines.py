@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.stored_errors.exceptions import StepFailure, failure_of
 

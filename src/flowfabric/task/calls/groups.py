@@ -20,9 +20,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.core.contract import Rule
-from flowfabric.core.order import Flag
-from flowfabric.core.roles import GROUP_STOP_SUFFIX, JournalKey, Role
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.order import Flag
+from flowfabric.core.journal.roles import GROUP_STOP_SUFFIX, JournalKey, Role
 from flowfabric.handlers import BoundCall, Handler
 from flowfabric.reruns.activity import GRACE_S
 from flowfabric.reruns.awaits import Join

@@ -13,8 +13,8 @@ from flowfabric.contracts.ids import Tags, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.tags import WriteTagsArgs
-from flowfabric.core.merge_patch import patch_document
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.core.payloads.merge_patch import patch_document
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.matching.fingerprints import digest_of

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from flowfabric import errors
 from flowfabric.codec import Unencodable
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.task.calls.reservations import Amounts, ReserveBlock, largest
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import PaidFor
@@ -28,7 +28,7 @@ from flowfabric.util.blocks import transparent_context
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping
 
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.codec import Undecodable, decode_result
 from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs, ResumeSignal
-from flowfabric.core.contract import type_misfit
-from flowfabric.core.roles import Role, owner_of, role_of
+from flowfabric.core.journal.contract import type_misfit
+from flowfabric.core.journal.roles import Role, owner_of, role_of
 from flowfabric.task.journal.entries import attachment_key
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from flowfabric.codec import encode_message, require_size
 from flowfabric.contracts.limits import NAME_CHARS_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.replies import REQUEST_CATEGORY, WriteReplyArgs
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.reruns.branches import is_inside_step
 from flowfabric.task.calls.notes import write_once
 from flowfabric.task.journal.signals import ReceivedSignal

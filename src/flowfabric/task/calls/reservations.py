@@ -29,7 +29,7 @@ from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.journal import RecordStepArgs
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, ReserveUsageArgs, SettleUsageArgs
-from flowfabric.core.roles import Role, enclosing_calls
+from flowfabric.core.journal.roles import Role, enclosing_calls
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import current_branch, current_caller, current_tries, is_inside_step

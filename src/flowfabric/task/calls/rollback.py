@@ -40,9 +40,9 @@ from flowfabric.contracts.rollback import (
     FixResultArgs,
     RollbackCause,
 )
-from flowfabric.core.contract import Rule
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.projection import project
-from flowfabric.core.roles import JournalKey, Role
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.handlers.failures import Ending
 from flowfabric.reruns.branches import begin_member, is_inside_step, recording

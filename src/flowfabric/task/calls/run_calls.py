@@ -27,9 +27,9 @@ from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.words import unknown_words_kept
-from flowfabric.core.coded_payloads import MARKER
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.core.payloads.coded_payloads import MARKER
 from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass

@@ -33,9 +33,9 @@ from flowfabric.contracts.suspensions import (
     UsePendingWaitpoint,
     validate_suspend,
 )
-from flowfabric.core.contract import type_misfit
-from flowfabric.core.journal_pointer import first_wait_id, journal_pointer
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.contract import type_misfit
+from flowfabric.core.journal.journal_pointer import first_wait_id, journal_pointer
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.handlers.exceptions import mark_final
 from flowfabric.reruns.branches import current_members

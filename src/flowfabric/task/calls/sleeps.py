@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_4
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.waits import Wait
 from flowfabric.task.matching.fingerprints import digest_of

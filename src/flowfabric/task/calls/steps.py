@@ -13,7 +13,7 @@ from flowfabric.contracts.journal import (
     CompensationState,
     RecordStepArgs,
 )
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions

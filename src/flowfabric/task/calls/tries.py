@@ -29,8 +29,8 @@ from flowfabric.contracts.journal import (
     JournalEntry,
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescape
 from flowfabric.core.policies import retry_delay_ms
-from flowfabric.core.roles import JournalKey, Role, shown_parts, unescape
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
 from flowfabric.handlers.exceptions import Fatal, is_marked_final
 from flowfabric.reruns.branches import Branch, Try, active_branch, current_tries, step_path

@@ -24,7 +24,7 @@ from flowfabric.contracts.budgets import (
 from flowfabric.contracts.ids import budget_id_of
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.spending import OverLimit, RecordCostArgs, RecordCostResult
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.reruns.branches import current_cancel_scopes, current_tries, is_inside_step
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.reservations import current_step, exceeded

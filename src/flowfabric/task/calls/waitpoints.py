@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.codec.schemas import payload_schema
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.suspensions import CreatePendingWaitpointArgs
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.engine.ids import new_waitpoint_id
 from flowfabric.task.journal.signals import PublishedWaitpoint
 from flowfabric.task.matching.fingerprints import digest_of

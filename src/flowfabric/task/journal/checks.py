@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from flowfabric.core.roles import JournalKey, Role
+    from flowfabric.core.journal.roles import JournalKey, Role
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.failures import Failure

@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
-from flowfabric.core.contract import Rule
+from flowfabric.core.journal.contract import Rule
 
 if TYPE_CHECKING:
     from flowfabric.handlers import Handler

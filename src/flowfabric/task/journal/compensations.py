@@ -7,7 +7,7 @@ import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flowfabric.contracts.journal import FORMAT_4, CompensationState
-from flowfabric.core.roles import ADDABLE, JournalKey, role_of
+from flowfabric.core.journal.roles import ADDABLE, JournalKey, role_of
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
 from flowfabric.reruns.lifetimes.cut_groups import CutGroups

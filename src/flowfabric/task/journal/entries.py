@@ -13,8 +13,8 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
-from flowfabric.core.contract import Rule, shown_call, type_misfit
-from flowfabric.core.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role, unescape
+from flowfabric.core.journal.contract import Rule, shown_call, type_misfit
+from flowfabric.core.journal.roles import KINDS, RESULTS, SUFFIXES, JournalKey, Role, unescape
 from flowfabric.reruns.branches import current_cancel_scopes, journal_name, recording
 from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes, step_value
 from flowfabric.task.leases.lease import Stop

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.errors import BudgetExceeded
 from flowfabric.handlers.exceptions import Retry
 from flowfabric.reruns.calls import next_tick
@@ -24,7 +24,7 @@ from flowfabric.reruns.calls import next_tick
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.calls import Timer
     from flowfabric.task.stored_errors.exceptions import StepFailure

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from flowfabric.contracts.states import TerminalOutcome
-from flowfabric.core.roles import FATAL_ERROR_NAME, JournalKey, Role
+from flowfabric.core.journal.roles import FATAL_ERROR_NAME, JournalKey, Role
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
 
 if TYPE_CHECKING:

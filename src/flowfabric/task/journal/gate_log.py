@@ -8,9 +8,9 @@ import logging
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from flowfabric.contracts.journal import FORMAT_5
-from flowfabric.core.contract import Rule
-from flowfabric.core.order import Event, Splice, decode_splice, encode_splice, key_digest
-from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.order import Event, Splice, decode_splice, encode_splice, key_digest
+from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
 from flowfabric.reruns.ordering.order import Change, Order
 from flowfabric.reruns.ordering.restorations import deleted_places
 from flowfabric.task.journal.entries import Entries, attachment_key

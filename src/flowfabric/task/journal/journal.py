@@ -24,8 +24,8 @@ from flowfabric import errors
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
-from flowfabric.core.order import Flag
-from flowfabric.core.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
+from flowfabric.core.journal.order import Flag
+from flowfabric.core.journal.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened

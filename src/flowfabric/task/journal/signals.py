@@ -18,7 +18,7 @@ from flowfabric.contracts.suspensions import (
     UnreadableSignal,
     UsePendingWaitpoint,
 )
-from flowfabric.core.payload_schemas import payload_misfit, remaining_misfit
+from flowfabric.core.payloads.payload_schemas import payload_misfit, remaining_misfit
 from flowfabric.util.answer_tokens import note_key_ids
 from flowfabric.util.arguments import names
 from flowfabric.util.redaction import mask

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from typing import TYPE_CHECKING
 
-from flowfabric.core.roles import ORDER_PREFIX, JournalKey, Role
+from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role
 from flowfabric.reruns.branches import current_tries
 
 if TYPE_CHECKING:

@@ -33,8 +33,8 @@ from flowfabric.contracts.suspensions import (
     SuspendExecutionArgs,
     SuspensionReasonCode,
 )
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import INTERRUPTION_NAME, Role
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import INTERRUPTION_NAME, Role
 from flowfabric.core.topics import children_topic, ended_topic, execution_topic, value_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.replies import AwaitedValue
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.journal import Journal
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.journal import CachedEntry, JournalEntry
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.observability.log_policy import LogPolicy
     from flowfabric.reruns.branches import Branch

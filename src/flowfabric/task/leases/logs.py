@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.limits import NAME_CHARS_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.logs import LOG_RECORDS_MAX, AppendLogsArgs, NewLogRecord
-from flowfabric.core.roles import JournalKey, call_digest, shown_parts
+from flowfabric.core.journal.roles import JournalKey, call_digest, shown_parts
 from flowfabric.engine.outages import may_pass
 from flowfabric.reruns.branches import Try
 from flowfabric.util.escapes import escape_line

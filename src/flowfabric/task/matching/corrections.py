@@ -10,7 +10,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NoReturn
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
-from flowfabric.core.roles import JournalKey, Role, shown_parts
+from flowfabric.core.journal.roles import JournalKey, Role, shown_parts
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

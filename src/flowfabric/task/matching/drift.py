@@ -13,9 +13,9 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import DRIFTED_CALLS_MAX, DriftedCall
-from flowfabric.core.contract import drift_message
-from flowfabric.core.drift import drifted_calls_in
-from flowfabric.core.roles import DRIFT_NAME, JournalKey, Role
+from flowfabric.core.journal.contract import drift_message
+from flowfabric.core.journal.drift import drifted_calls_in
+from flowfabric.core.journal.roles import DRIFT_NAME, JournalKey, Role
 from flowfabric.reruns.sync.threads import uninterrupted
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.drift import Drift

@@ -14,13 +14,13 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.journal import FORMAT_4
-from flowfabric.core import roles
-from flowfabric.core.contract import Rule
+from flowfabric.core.journal import roles
+from flowfabric.core.journal.contract import Rule
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.task.journal.journal import Journal
     from flowfabric.task.matching.versions import JournalGuard
 

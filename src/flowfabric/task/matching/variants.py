@@ -21,8 +21,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
 
 from flowfabric.contracts.journal import FORMAT_5, ChangedCall
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import Try, current_tries
 from flowfabric.reruns.calls import engine_code
 from flowfabric.task.journal.entries import attachment_key

@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from msgspec.structs import replace
 
 from flowfabric.codec import Undecodable
-from flowfabric.core import roles
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import Role, role_of
+from flowfabric.core.journal import roles
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import label_of
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
-    from flowfabric.core.roles import JournalKey
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.reruns.branches import Branch
     from flowfabric.reruns.ordering.gate import Gate
     from flowfabric.task.journal.journal import Journal

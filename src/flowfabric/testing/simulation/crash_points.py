@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from flowfabric import errors, sync
 from flowfabric.client.sync.portal import Each
 from flowfabric.contracts.journal import RecordStepArgs
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.roles import Role
 from flowfabric.testing.simulation.runner import Simulation, Stuck
 
 if TYPE_CHECKING:

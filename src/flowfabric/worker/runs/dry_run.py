@@ -31,8 +31,8 @@ from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.replies import WriteReplyArgs
 from flowfabric.contracts.streams import AppendFrameArgs
 from flowfabric.contracts.tags import WriteTagsArgs
-from flowfabric.core.contract import Rule, type_misfit
-from flowfabric.core.roles import Role
+from flowfabric.core.journal.contract import Rule, type_misfit
+from flowfabric.core.journal.roles import Role
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import StaleLease
 from flowfabric.reruns.awaits import Join

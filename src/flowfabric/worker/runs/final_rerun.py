@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.executions import CompleteExecutionArgs
 from flowfabric.contracts.journal import ReadJournalArgs
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import JournalKey
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import JournalKey
 from flowfabric.engine.outages import current_guard
 from flowfabric.reruns.calls import current_call
 from flowfabric.task.journal.journal import JournalCall

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.payload_marks import ARGUMENTS, embedded
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, embedded
 
 if TYPE_CHECKING:
     from flowfabric.contracts.leases import ClaimedWork

@@ -18,8 +18,8 @@ from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.rounds import NextRound
-from flowfabric.core.contract import Rule, type_misfit
-from flowfabric.core.input_bindings import Input, current_binding
+from flowfabric.core.journal.contract import Rule, type_misfit
+from flowfabric.core.payloads.input_bindings import Input, current_binding
 from flowfabric.handlers.exceptions import Fatal
 from flowfabric.reruns.activity import STEPS_S
 from flowfabric.reruns.branches import BranchingRun, call_as_branch_owner

@@ -9,7 +9,7 @@ from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNA
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
-from flowfabric.core.contract import type_misfit
+from flowfabric.core.journal.contract import type_misfit
 from flowfabric.worker.runs.outcomes import HeldBack, Outcome, Released
 
 if TYPE_CHECKING:

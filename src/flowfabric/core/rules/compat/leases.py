@@ -30,7 +30,7 @@ from flowfabric.contracts.leases import (
 from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
 from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.states import AttemptLifecycle, LifecyclePhase
-from flowfabric.core.journal_formats import claimed_formats, format_to_begin, require_readable
+from flowfabric.core.journal.journal_formats import claimed_formats, format_to_begin, require_readable
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.projection import S, project
 from flowfabric.core.records import Attempt, Execution, Lease

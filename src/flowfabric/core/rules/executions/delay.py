@@ -27,9 +27,9 @@ from flowfabric.contracts.executions import (
 from flowfabric.contracts.journal import RecordSleepArgs
 from flowfabric.contracts.states import BlockingReason, LifecyclePhase
 from flowfabric.core.commands import RetryHeldBackArgs, Settled
+from flowfabric.core.journal.roles import Role
 from flowfabric.core.records import Blocker, Execution, HoldBack, PendingRelease
 from flowfabric.core.registry import rule
-from flowfabric.core.roles import Role
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.journal import has_entries, record_sleep
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result

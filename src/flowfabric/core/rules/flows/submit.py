@@ -20,10 +20,10 @@ from flowfabric.contracts.flows import (
     SubmitFlowResult,
 )
 from flowfabric.contracts.member_errors import name_member
-from flowfabric.core.call_digests import have_same_defaults
-from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.commands import CheckFlowArgs
-from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payloads.call_digests import have_same_defaults
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.core.policies import resolve_names
 from flowfabric.core.records import (
     Budget,

@@ -18,7 +18,6 @@ from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
 from flowfabric.contracts.states import AttemptLifecycle, AttemptType, LifecyclePhase
-from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.commands import (
     CandidateClaimed,
     CandidateEnded,
@@ -28,10 +27,11 @@ from flowfabric.core.commands import (
     ClaimCandidateResult,
     QueueByFormatArgs,
 )
-from flowfabric.core.declared_inputs import declared_binding
-from flowfabric.core.input_bindings import UNBOUND, Input
-from flowfabric.core.journal_formats import ALL_FORMATS, can_read, format_to_begin, require_readable
-from flowfabric.core.payload_marks import ARGUMENTS
+from flowfabric.core.journal.journal_formats import ALL_FORMATS, can_read, format_to_begin, require_readable
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.declared_inputs import declared_binding
+from flowfabric.core.payloads.input_bindings import UNBOUND, Input
+from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.core.policies import adopt_policy
 from flowfabric.core.records import (
     Attempt,

@@ -24,7 +24,7 @@ from flowfabric.contracts.leases import (
 from flowfabric.contracts.limits import GRANTED_RECLAIM_COUNT_MAX
 from flowfabric.contracts.partitions import Partition
 from flowfabric.contracts.policy import missing_capabilities, require_capabilities
-from flowfabric.core.journal_formats import can_read, claimed_formats, require_readable
+from flowfabric.core.journal.journal_formats import can_read, claimed_formats, require_readable
 from flowfabric.core.records import Execution, Grant
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_headroom

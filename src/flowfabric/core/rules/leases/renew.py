@@ -28,8 +28,8 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
+from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.registry import rule
-from flowfabric.core.roles import shown_parts
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action

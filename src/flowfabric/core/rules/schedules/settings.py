@@ -20,10 +20,10 @@ from flowfabric.contracts.schedules import (
     ScheduleTiming,
     ScheduleUpdated,
 )
-from flowfabric.core.coded_payloads import coded_header
 from flowfabric.core.cron import time_after
-from flowfabric.core.input_bindings import UNBOUND
-from flowfabric.core.payload_marks import without_marks
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.input_bindings import UNBOUND
+from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_order, schedule_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_budgets_and_quota

@@ -21,8 +21,9 @@ from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.questions import ApprovalRequested, RequestApprovalArgs
 from flowfabric.contracts.signals import LINK_SOURCE, SignalEffect
 from flowfabric.contracts.states import WaitpointState
-from flowfabric.core.payload_marks import without_marks
-from flowfabric.core.payload_schemas import misspelt_field, payload_misfit
+from flowfabric.core.journal.roles import Role
+from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.core.payloads.payload_schemas import misspelt_field, payload_misfit
 from flowfabric.core.questions import (
     is_approval,
     is_decided,
@@ -43,7 +44,6 @@ from flowfabric.core.records import (
     key_for,
 )
 from flowfabric.core.registry import rule
-from flowfabric.core.roles import Role
 from flowfabric.core.rules.journal import journal_once, resume_signal
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import close_waitpoints

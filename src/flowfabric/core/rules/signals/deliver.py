@@ -44,9 +44,9 @@ from flowfabric.contracts.states import WaitpointState
 from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Family
 from flowfabric.core.indexes import WAITPOINTS
-from flowfabric.core.journal_pointer import first_wait_id
-from flowfabric.core.payload_marks import without_marks
-from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.journal.journal_pointer import first_wait_id
+from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.core.payloads.payload_schemas import payload_misfit
 from flowfabric.core.questions import is_approval, is_for_anybody
 from flowfabric.core.records import (
     KEYRING_ID,

@@ -13,7 +13,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.replies import REQUEST_CATEGORY, ReplyState, ReplyView
 from flowfabric.core.events import Family
-from flowfabric.core.payload_schemas import payload_misfit
+from flowfabric.core.payloads.payload_schemas import payload_misfit
 from flowfabric.core.records import Dedup, Signal
 from flowfabric.core.rules.shared.mailbox import mailbox_identity
 from flowfabric.core.rules.shared.replies import answer_request

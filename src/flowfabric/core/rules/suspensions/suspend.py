@@ -35,7 +35,7 @@ from flowfabric.contracts.suspensions import (
 from flowfabric.core.conditions import required_signal_names
 from flowfabric.core.digests import content_digest
 from flowfabric.core.events import Family
-from flowfabric.core.journal_pointer import parse_journal_pointer
+from flowfabric.core.journal.journal_pointer import parse_journal_pointer
 from flowfabric.core.records import (
     KEYRING_ID,
     Attempt,

@@ -16,8 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric.contracts.steps import RunningStep
+from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role, attachment_role, owner_of, parts_of
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint
-from flowfabric.core.roles import SUFFIXES, JournalKey, Role, attachment_role, owner_of, parts_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

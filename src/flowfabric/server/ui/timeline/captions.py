@@ -9,13 +9,13 @@ import msgspec
 
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.contracts.steps import RunningStep
-from flowfabric.core.coded_payloads import describe
 from flowfabric.core.conditions import OPERATOR_ONLY_NAME, TIMEOUT_ONLY_NAME
 from flowfabric.core.explain.endings import reason_words
 from flowfabric.core.explain.facts import listing
 from flowfabric.core.instants import relative_words
+from flowfabric.core.journal.roles import Role, role_of, step_title
+from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
-from flowfabric.core.roles import Role, role_of, step_title
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.core.state import public_state
 from flowfabric.server.ui.formats import amounts, look

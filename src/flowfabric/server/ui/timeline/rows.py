@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from flowfabric.contracts.explaining import ExplainExecutionArgs, WaitingReason
+from flowfabric.core.journal.roles import role_of
 from flowfabric.core.records import Execution, JournalRecord
-from flowfabric.core.roles import role_of
 from flowfabric.core.state import public_state
 from flowfabric.server.ui.formats import look, number
 from flowfabric.server.ui.timeline.calls import (

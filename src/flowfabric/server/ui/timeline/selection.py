@@ -11,8 +11,8 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import AttemptLifecycle
 from flowfabric.core.explain.endings import reason_words
+from flowfabric.core.journal.roles import Role, call_digest, role_of
 from flowfabric.core.records import Execution, JournalRecord
-from flowfabric.core.roles import Role, call_digest, role_of
 from flowfabric.core.rules.budgets.costs import STEPS_MAX
 from flowfabric.core.rules.journal import journal_entry
 from flowfabric.server.ui.timeline.captions import cost_of, error_of, value_of

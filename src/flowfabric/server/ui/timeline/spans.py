@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.states import AttemptLifecycle, TerminalOutcome
 from flowfabric.contracts.steps import RunningStep
+from flowfabric.core.journal.roles import RUN_FACTS, Role, role_of
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint
-from flowfabric.core.roles import RUN_FACTS, Role, role_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

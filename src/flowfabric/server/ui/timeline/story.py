@@ -16,17 +16,9 @@ import msgspec
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core import indexes
-from flowfabric.core.drift import drifted_calls_in
-from flowfabric.core.order import Flag, decode_splice
-from flowfabric.core.records import (
-    ChildGroup,
-    Execution,
-    ExecutionCost,
-    JournalRecord,
-    PastAttempt,
-    Waitpoint,
-)
-from flowfabric.core.roles import (
+from flowfabric.core.journal.drift import drifted_calls_in
+from flowfabric.core.journal.order import Flag, decode_splice
+from flowfabric.core.journal.roles import (
     DRIFT_NAME,
     ORDER_PREFIX,
     Role,
@@ -35,6 +27,14 @@ from flowfabric.core.roles import (
     key_of_label,
     role_of,
 )
+from flowfabric.core.records import (
+    ChildGroup,
+    Execution,
+    ExecutionCost,
+    JournalRecord,
+    PastAttempt,
+    Waitpoint,
+)
 from flowfabric.engine.operations.lists import load_all, load_executions, members
 from flowfabric.engine.shares import add_shares
 from flowfabric.server.ui.timeline.calls import Item
@@ -42,8 +42,8 @@ from flowfabric.server.ui.timeline.calls import Item
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.core.records import Attempt
-    from flowfabric.core.roles import JournalKey
     from flowfabric.engine.engine import Engine
 
 KEYS_MAX: Final = 20_000

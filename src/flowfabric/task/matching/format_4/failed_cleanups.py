@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import JournalKey, Role, shown_parts, split
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, split
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.step_values import NO_RESULT

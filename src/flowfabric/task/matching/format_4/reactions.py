@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from flowfabric.core.roles import JournalKey, split
+from flowfabric.core.journal.roles import JournalKey, split
 from flowfabric.task.matching.call_sites import calling_frames
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.matching.format_4.failed_cleanups import CleanupCall, Place

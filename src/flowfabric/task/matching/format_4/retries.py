@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from flowfabric.contracts.journal import FORMAT_4
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.branches import Try, step_path
 from flowfabric.reruns.calls import next_tick
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from flowfabric.core.contract import Rule
-from flowfabric.core.roles import JournalKey, Role, shown_parts
+from flowfabric.core.journal.contract import Rule
+from flowfabric.core.journal.roles import JournalKey, Role, shown_parts
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.step_values import NO_RESULT
 from flowfabric.task.matching.call_values import ATTRIBUTE, CLOSURE, differences, plain_digest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, TypeAlias
 
-from flowfabric.core.roles import JournalKey, enclosing_paths, split
+from flowfabric.core.journal.roles import JournalKey, enclosing_paths, split
 from flowfabric.task.matching.call_values import AFFIX, ATTRIBUTE, Values, differences, plain_digest
 from flowfabric.task.matching.leftovers.log import Leftover, LeftoverLog, Line, unnumbered
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
-from flowfabric.core.roles import LEFTOVERS_NAME, JournalKey, Role, split
+from flowfabric.core.journal.roles import LEFTOVERS_NAME, JournalKey, Role, split
 from flowfabric.reruns.sync.threads import uninterrupted
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.call_values import Values

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from flowfabric.core.roles import JournalKey, split
+from flowfabric.core.journal.roles import JournalKey, split
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flowfabric.core.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.task.matching.call_values import ATTRIBUTE, WHOLE, differences, plain_digest
 from flowfabric.task.matching.leftovers.log import (
     FailedAttempt,

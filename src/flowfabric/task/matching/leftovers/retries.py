@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.journal import ChangedCall
-from flowfabric.core.roles import JournalKey, Role, split
+from flowfabric.core.journal.roles import JournalKey, Role, split
 from flowfabric.reruns.calls import next_tick
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.cleanup_warnings import PRECEDED_RETRY, warn_of_cleanup

@@ -26,7 +26,7 @@ from flowfabric.core.commands import (
     ExpireLeaseArgs,
     QueueByFormatArgs,
 )
-from flowfabric.core.journal_formats import ALL_FORMATS, UP_TO_FORMAT_2
+from flowfabric.core.journal.journal_formats import ALL_FORMATS, UP_TO_FORMAT_2
 from flowfabric.core.records import Execution, Grant
 from flowfabric.core.state import Situation
 from flowfabric.core.vocabulary import Continuation, GrantKind

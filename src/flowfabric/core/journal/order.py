@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.core.roles import call_digest
+from flowfabric.core.journal.roles import call_digest
 
 
 class Flag(IntFlag):

@@ -18,8 +18,8 @@ from uuid import UUID
 
 import msgspec
 
-from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.payload_marks import ARGUMENTS, without_class_tags
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_class_tags
 from flowfabric.util.spelling import is_one_letter_apart, similar_names
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.core.call_digests import declared_names
-from flowfabric.core.input_bindings import UNBOUND, Input, Signature, misfit, new_binding
+from flowfabric.core.payloads.call_digests import declared_names
+from flowfabric.core.payloads.input_bindings import UNBOUND, Input, Signature, misfit, new_binding
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,7 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from flowfabric.core.payload_marks import CLASS_KEY, UNSET, split_labels, with_labels, without_marks
+from flowfabric.core.payloads.payload_marks import CLASS_KEY, UNSET, split_labels, with_labels, without_marks
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator

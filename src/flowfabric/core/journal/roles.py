@@ -132,7 +132,7 @@ class Role(StrEnum):
     # Facts about the whole run
 
     ORDER = "order"
-    """An edit of the order in which events reached the handler or a step; see ``core.order``."""
+    """An edit of the order in which events reached the handler or a step; see ``core.journal.order``."""
     TIMER = "timer"
     """The deadline of an asyncio timer around a wait."""
     INTERRUPTION = "interruption"

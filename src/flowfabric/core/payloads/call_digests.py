@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from flowfabric.core.payload_marks import ARGUMENTS, without_marks
-from flowfabric.core.payload_schemas import ALIASES, LISTS_ARGUMENTS
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
+from flowfabric.core.payloads.payload_schemas import ALIASES, LISTS_ARGUMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.core.coded_payloads import coded_header
-from flowfabric.core.payload_marks import ARGUMENTS, embedded, without_class_tags
-from flowfabric.core.payload_schemas import field_names, input_misfit
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, embedded, without_class_tags
+from flowfabric.core.payloads.payload_schemas import field_names, input_misfit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

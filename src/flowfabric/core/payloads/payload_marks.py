@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from flowfabric.core.coded_payloads import coded_header
+from flowfabric.core.payloads.coded_payloads import coded_header
 
 ARGUMENTS: Final = "json+arguments"
 """The encoding of an input that is a JSON object of a handler's arguments by name."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from flowfabric.core.roles import JournalKey
+from flowfabric.core.journal.roles import JournalKey
 
 
 def drifted_calls_in(value: bytes | None) -> list[JournalKey]:

@@ -1,0 +1,1 @@
+"""Inputs, results and signals as bytes: their marks, digests, schemas, bindings and edits."""
