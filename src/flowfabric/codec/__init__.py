@@ -65,6 +65,7 @@ from flowfabric.core.payloads.payload_marks import (
     with_labels,
     without_class_tags,
 )
+from flowfabric.util.classes import DICTS
 
 JSON: Final = "json"
 BYTES: Final = "bytes"
@@ -78,7 +79,7 @@ _TIME: Final = re.compile(rb":\d\d:\d\d")
 _BUILTIN: Final = (str, int, float, bool, dict, list)
 """The types native to JSON. A value of exactly such a type is decoded as the same type."""
 _SCALARS: Final = frozenset({str, int, float, bool, NoneType})
-_CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})
+_CONTAINERS: Final = frozenset({*DICTS, list, tuple, set, frozenset})
 _RAW: Final = (bytes, bytearray, memoryview)
 _ENCODE_ERRORS: Final = (TypeError, ValueError, ArithmeticError, RecursionError)
 _DECODE_ERRORS: Final = (TypeError, ValueError, RecursionError, NameError, LookupError)
@@ -177,7 +178,7 @@ def _has_private_part(value: Any) -> bool:
     for part in parts:
         kind: Any = type(part)
         if kind in _CONTAINERS:
-            items = part.values() if kind is dict else part
+            items = part.values() if kind in DICTS else part
             parts += () if _SCALARS.issuperset(map(type, items)) else items
         elif kind not in _SCALARS and _names_private_fields(kind):
             return True

@@ -35,6 +35,7 @@ from flowfabric.codec.type_hints import (
     type_arguments,
     union_members,
 )
+from flowfabric.util.classes import DICTS
 
 SUBCLASSES_MAX: Final = 50
 """The maximum number of subclasses to try when decoding.
@@ -49,7 +50,7 @@ DEFAULT_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque, Counter, s
 
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 _MSGSPEC_COLLECTIONS: Final = (
-    list, set, frozenset, tuple, dict, abc.Collection, abc.Sequence, abc.MutableSequence, abc.Set,
+    list, set, frozenset, tuple, *DICTS, abc.Collection, abc.Sequence, abc.MutableSequence, abc.Set,
     abc.MutableSet, abc.Mapping, abc.MutableMapping,
 )  # fmt: skip
 
@@ -401,7 +402,7 @@ def _form_of(bare: Any, origin: Any) -> Form:
         return Form.TUPLE if arguments and arguments[-1] is not ... else Form.ARRAY
     if issubclass(origin, tuple) and hasattr(origin, "_fields"):
         return Form.TUPLE
-    if origin in (abc.Mapping, abc.MutableMapping):
+    if origin in (*DICTS, abc.Mapping, abc.MutableMapping):
         return Form.MAPPING
     if origin in (*_MSGSPEC_COLLECTIONS, abc.Iterable) or issubclass(origin, (list, set, frozenset, deque)):
         return Form.ARRAY

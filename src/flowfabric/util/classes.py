@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeGuard
+import builtins
+from typing import Any, Final, TypeGuard
+
+DICTS: Final[tuple[type[Any], ...]] = (
+    (dict, builtins.frozendict) if hasattr(builtins, "frozendict") else (dict,)
+)
+"""The built-in dictionaries. The ``frozendict`` of Python 3.15 is not a subclass of ``dict``."""
 
 
 def is_a(value: object, kinds: type | tuple[type, ...]) -> TypeGuard[Any]:

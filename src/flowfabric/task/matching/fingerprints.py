@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from flowfabric.handlers import BoundCall
-from flowfabric.util.classes import is_a
+from flowfabric.util.classes import DICTS, is_a
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -188,7 +188,7 @@ def _head(value: Any) -> Any:
     """
     if type(value) in (list, tuple) and len(value) > _ITEMS_MAX:
         return value[:_ITEMS_MAX]
-    if type(value) is dict and len(value) > _ITEMS_MAX:
+    if type(value) in DICTS and len(value) > _ITEMS_MAX:
         return dict(islice(value.items(), _ITEMS_MAX))
     return value
 
@@ -232,9 +232,9 @@ def _encoded_in_parts(value: Any, depth: int = _DEPTH_MAX) -> Any:
         return _encode_declared(value)
     if type(value) is int:
         return hex(value)
-    if not depth or type(value) not in (list, tuple, dict, set, frozenset) or len(value) > _ITEMS_MAX:
+    if not depth or type(value) not in (list, tuple, *DICTS, set, frozenset) or len(value) > _ITEMS_MAX:
         return None
-    parts = [_encoded_in_parts(one, depth - 1) for one in (value.items() if type(value) is dict else value)]
+    parts = [_encoded_in_parts(one, depth - 1) for one in (value.items() if type(value) in DICTS else value)]
     return parts if type(value) in (list, tuple) else sorted(map(_encode, parts))
 
 

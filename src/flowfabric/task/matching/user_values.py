@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from flowfabric.codec.json_form import field_keys
+from flowfabric.util.classes import DICTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -47,7 +48,7 @@ SCALARS: Final = (
 )
 SEQUENCES: Final = (list, tuple, deque, bytearray, UserList)
 SETS: Final[tuple[type[Any], ...]] = (set, frozenset, type({}.keys()), type({}.values()), type({}.items()))
-MAPPINGS: Final = (dict, UserDict, MappingProxyType)
+MAPPINGS: Final[tuple[type[Any], ...]] = (*DICTS, UserDict, MappingProxyType)
 ADDRESS_MODULES: Final = ("ipaddress", "pydantic.networks")
 
 
@@ -62,7 +63,7 @@ def follow(
     ``read`` returns a record's fields.
     """
     for name in path:
-        fields = value if type(value) is dict else read(value)
+        fields = value if type(value) in DICTS else read(value)
         if (
             is_shared(value)
             or fields is None
@@ -132,7 +133,10 @@ def items_of(value: Any) -> dict[Any, Any]:
         return value
     if type(value) is MappingProxyType:
         return items_of(gc.get_referents(value)[0])
-    return dict(dict.items(value)) if dict in type(value).__mro__ else items_of(attributes_of(value)["data"])
+    for base in DICTS:
+        if base in type(value).__mro__:
+            return dict(base.items(value))
+    return items_of(attributes_of(value)["data"])
 
 
 def is_scalar(kind: type) -> bool:
