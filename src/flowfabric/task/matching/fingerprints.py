@@ -6,14 +6,16 @@ A fingerprint selects an entry only among a failed attempt's records in a journa
 
 from __future__ import annotations
 
+import dis
 import functools
 import hashlib
 import inspect
+import sys
 from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
 from pathlib import PurePath
-from types import FunctionType, MethodType
+from types import CodeType, FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -173,12 +175,25 @@ def _identity(function: Any, depth: int = _DEPTH_MAX) -> list[Any]:
         return parts
     if name == "<lambda>":
         code = function.__code__
-        parts += [code.co_names, code.co_freevars, [one for one in code.co_consts if type(one) in _SCALARS]]
+        parts += [code.co_names, code.co_freevars, _constants_of(code)]
     for cell in (depth and function.__closure__) or ():
         with suppress(ValueError):  # a closure variable may not be assigned yet
             if is_a(cell.cell_contents, (FunctionType, MethodType)):
                 parts.append(_identity(cell.cell_contents, depth - 1))
     return parts
+
+
+@functools.lru_cache(1_024)
+def _constants_of(code: CodeType) -> list[Any]:
+    """Return a function's scalar constants. Python 3.15 keeps some, such as ``True``, in instructions."""
+    constants = list(code.co_consts)
+    # Python 3.14 does so with small integers, but its released journals have digests without them.
+    if sys.version_info >= (3, 15):
+        for one in dis.get_instructions(code):
+            is_inline = one.opname in ("LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
+            if is_inline and not any(one.argval is known for known in constants):
+                constants.append(one.argval)
+    return [one for one in constants if type(one) in _SCALARS]
 
 
 def _head(value: Any) -> Any:
