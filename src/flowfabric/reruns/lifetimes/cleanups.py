@@ -41,7 +41,7 @@ _ITEMS_MAX: Final = 64
 _PADDING: Final = frozenset({"EXTENDED_ARG", "NOP", "NOT_TAKEN"})
 _RAISES_AGAIN: Final = frozenset({"RERAISE", "CLEANUP_THROW", "END_ASYNC_FOR"})
 _INERT: Final = frozenset(
-    {"CALL_INTRINSIC_1", "COPY", "LOAD_CONST", "POP_EXCEPT", "POP_TOP", "SWAP"}
+    {"CALL_INTRINSIC_1", "COPY", "LOAD_COMMON_CONSTANT", "LOAD_CONST", "POP_EXCEPT", "POP_TOP", "SWAP"}
     | {"DELETE_DEREF", "DELETE_FAST", "STORE_DEREF", "STORE_FAST", "STORE_FAST_STORE_FAST"}
 )
 """The instructions of the exception handlers that the compiler adds, for example to unbind ``as error``."""
