@@ -8,6 +8,7 @@ import sys
 import pytest
 import yaml
 
+from flowfabric.reruns.loop.hook_checks import NEWEST_TESTED
 from tests.project import versions
 from tests.project.tree import ROOT
 
@@ -63,6 +64,10 @@ def test_the_workflow_calls_the_targets_of_ci_on_every_python_that_is_claimed():
     local = set(re.findall(r"(?m)^ *make ([a-z-]+)", (ROOT / ".ci" / "run").read_text()))
     assert {"check", "test"} <= local <= called <= set(TARGETS)
     assert jobs["test"]["strategy"]["matrix"]["python"] == versions.PYTHONS
+
+
+def test_workers_do_not_warn_of_a_python_that_is_claimed():
+    assert ".".join(map(str, NEWEST_TESTED)) == versions.PYTHONS[-1]
 
 
 @pytest.mark.subprocess

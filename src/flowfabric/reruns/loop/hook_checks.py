@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("flowfabric.worker")
 
-NEWEST_TESTED: Final = (3, 14)
+NEWEST_TESTED: Final = (3, 15)
 ITERATIONS_MAX: Final = 500
 """The number of event loop iterations after which a check that has not ended has failed."""
 
