@@ -50,9 +50,9 @@ async def test_a_retry_repeats_only_the_call_whose_items_have_changed(ff, sim, d
 
 
 @pytest.mark.parametrize("keys", [[1, 2], ["a", "b"], [f"key {number}" for number in range(200)]])
-def test_the_items_count_as_those_of_a_dict(kind, keys):
+def test_the_items_count_for_drift_and_in_a_compensation(kind, keys):
     one, same, other = (kind.fromkeys(keys, value) for value in (1, 1, 2))
-    assert of_step(dict(one)) == of_step(same) != of_step(other)
+    assert of_step(one) == of_step(same) != of_step(other)
     assert of_compensation(one) == of_compensation(same) != of_compensation(other)
 
 

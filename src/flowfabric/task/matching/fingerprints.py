@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
 _SCALARS: Final = frozenset({str, int, bool, float, bytes, type(None)})
+_CONSTANT_LOADS: Final = ("LOAD_COMMON_CONSTANT", "LOAD_CONST", "LOAD_SMALL_INT")
 _ORDER_BITS: Final = 24
 _ITEMS_MAX: Final = 100
 _DEPTH_MAX: Final = 2
@@ -189,10 +190,9 @@ def _constants_of(code: CodeType) -> list[Any]:
     constants = list(code.co_consts)
     # Python 3.14 does so with small integers, but its released journals have digests without them.
     if sys.version_info >= (3, 15):
-        for one in dis.get_instructions(code):
-            is_inline = one.opname in ("LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
-            if is_inline and not any(one.argval is known for known in constants):
-                constants.append(one.argval)
+        loaded = [one.argval for one in dis.get_instructions(code) if one.opname in _CONSTANT_LOADS]
+        if {id(one) for one in loaded if type(one) in _SCALARS} - set(map(id, constants)):
+            constants = loaded
     return [one for one in constants if type(one) in _SCALARS]
 
 
@@ -203,7 +203,7 @@ def _head(value: Any) -> Any:
     """
     if type(value) in (list, tuple) and len(value) > _ITEMS_MAX:
         return value[:_ITEMS_MAX]
-    if type(value) in DICTS and len(value) > _ITEMS_MAX:
+    if type(value) is dict and len(value) > _ITEMS_MAX:
         return dict(islice(value.items(), _ITEMS_MAX))
     return value
 

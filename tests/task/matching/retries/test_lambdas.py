@@ -6,7 +6,7 @@ from flowfabric import Task
 from tests.task.matching.retries.programs import act, work
 
 
-def report(subject, value):
+def report(subject, value, *details):
     act(f"{subject}: {value}")
 
 
@@ -15,6 +15,7 @@ def report(subject, value):
     [
         (lambda: report("ok", False), lambda: report("ok", True), ["ok: False", "ok: True"]),
         (lambda: report("error", -1), lambda: report("error", None), ["error: -1", "error: None"]),
+        (lambda: report("is", True, "x"), lambda: report("is", "x", True), ["is: True", "is: x"]),
         (lambda: report("seen", True), lambda: report("seen", True), ["seen: True"]),
     ],
 )
