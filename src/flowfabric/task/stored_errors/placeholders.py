@@ -5,6 +5,8 @@ If a handler uses a placeholder, its execution is held back until its code chang
 
 from __future__ import annotations
 
+import inspect
+import traceback
 from collections.abc import Callable
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -91,6 +93,9 @@ class Placeholder:
         snapshot = self._flowfabric_snapshot
         if name in snapshot.fields:
             return snapshot.fields[name]
+        # Python 3.15 reads the attributes of an AttributeError's object to suggest a name in its traceback.
+        if (frame := inspect.currentframe()) and frame.f_back and frame.f_back.f_globals is vars(traceback):
+            raise AttributeError(name)
         refuse(snapshot.hold_back, f"{snapshot.path}.{name} ({snapshot.stored_class.name})")
 
     def __repr__(self) -> str:
