@@ -93,7 +93,7 @@ def calls_of_the_command(page):
 def with_needs(page):
     """Return the page as a parameter that is marked with the needs of its code."""
     code = "\n".join(block.code for block in blocks(page, "python"))
-    needs = {r"tests\.postgres": pytest.mark.server, "# test_|process=True|OpenAI": pytest.mark.subprocess}
+    needs = {r"support\.postgres": pytest.mark.server, "# test_|process=True|OpenAI": pytest.mark.subprocess}
     return pytest.param(page, marks=[marker for sign, marker in needs.items() if re.search(sign, code)])
 
 
