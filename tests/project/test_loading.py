@@ -1,6 +1,7 @@
 """Lazy imports: a program loads only the modules that it uses, and every name is still available."""
 
 import ast
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -40,7 +41,9 @@ ENGINE = ("flowfabric.core.rules", "flowfabric.engine.engine", "flowfabric.store
 
 def loaded_by(program: str) -> set[str]:
     told = [sys.executable, "-c", f"{program}\nimport sys\nprint(*sys.modules)"]
-    done = subprocess.run(told, capture_output=True, text=True, check=True)
+    # coverage.py would add its own imports.
+    unmeasured = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE_")}
+    done = subprocess.run(told, env=unmeasured, capture_output=True, text=True, check=True)
     return set(done.stdout.splitlines()[-1].split())
 
 
