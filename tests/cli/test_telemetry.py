@@ -1,7 +1,9 @@
-"""Metrics at an address of their own."""
+"""Metrics at an address of their own, and traces that go to a collector."""
 
 import asyncio
 import socket
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import httpx
 import pytest
@@ -67,3 +69,26 @@ async def test_an_address_that_is_taken_is_named() -> None:
             exposing(make_metrics(), None, DUTIES, address),
         ):
             raise AssertionError
+
+
+@pytest.mark.subprocess
+def test_a_worker_exports_its_spans_before_it_exits(shell, start_worker, monkeypatch):
+    received = bytearray()
+
+    class Collector(BaseHTTPRequestHandler):
+        def do_POST(self):
+            received.extend(self.rfile.read(int(self.headers["content-length"])))
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Collector) as collector:
+        threading.Thread(target=collector.serve_forever, daemon=True).start()
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{collector.server_port}")
+        monkeypatch.setenv("FF_TRACES", "true")
+        try:
+            worker = start_worker()
+            shell.out("submit", "greet", '"ada"', "--wait", "--timeout", "60s")
+            assert worker.stop() == 0
+        finally:
+            collector.shutdown()
+    assert b"greet" in received

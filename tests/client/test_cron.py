@@ -135,3 +135,15 @@ def test_omitted_options_have_their_earlier_defaults():
     options = {"overlap": "skip", "catch_up": "latest", "jitter": 0}
     assert Cron("0 6 * * *").timing == Cron("0 6 * * *", tz="UTC", **options).timing
     assert Every(60).timing == Every(60, **options).timing
+
+
+def test_equal_timings_are_equal_and_have_one_hash():
+    timings = {Every(3_600), Every(timedelta(hours=1)), Cron("0 2 * * *"), Cron("0 2 * * *", tz=BERLIN)}
+    assert len(timings) == 3
+    assert Cron("0 2 * * *") != "0 2 * * *"
+
+
+async def test_a_bare_expression_is_refused_with_the_right_spelling(ff, sim):
+    with pytest.raises(InvalidInput, match=r'Cron\("30 2'):
+        await ff.create_schedule("nightly", "0 2 * * *", "sweep")
+    assert await ff.schedules() == []

@@ -669,3 +669,17 @@ async def test_a_return_to_a_lower_version_is_told_how_to_restore_its_schedule(c
         await ff.schedule("nightly").delete()
         await sim.deploy(release(Every(HOUR), version=1))
         assert (await ff.schedule("nightly").view()).next_at is not None
+
+
+async def test_a_backfill_without_an_end_or_over_too_many_earlier_times_is_refused(
+    ff, sim, begun, monkeypatch
+):
+    monkeypatch.setattr("flowfabric.core.rules.schedules.served.COMPARED_MAX", 1)
+    schedule = await ff.create_schedule("s", Every(HOUR), "sweep")
+    await sim.advance(3.25 * HOUR)
+    await schedule.change(Cron("0,30 * * * *"))
+    for end, advice in ((None, "a datetime with a zone"), (sim.now, "backfill a shorter span")):
+        with pytest.raises(errors.InvalidInput, match=advice):
+            await schedule.backfill(START + HOUR, end)
+    await sim.settle()
+    assert [at for at, _ in begun] == [1, 2, 3]

@@ -6,6 +6,7 @@ import threading
 from contextlib import suppress
 from datetime import timedelta
 from importlib import import_module
+from unittest.mock import Mock
 
 import django
 import pytest
@@ -18,7 +19,7 @@ from django.utils.safestring import mark_safe
 from flowfabric import SyncTask, sync
 from flowfabric.codec import Offload, Unencodable
 from flowfabric.engine.ids import new_execution_id
-from flowfabric.errors import CodecUnavailable, InvalidInput
+from flowfabric.errors import CodecUnavailable, InvalidInput, StoreUnusable
 from flowfabric.integrations.django import FlowFabricBackend, backend
 from flowfabric.testing import simulate
 from tests.integrations.django_project import configure, ff, tenant
@@ -235,6 +236,15 @@ def test_the_option_strict_applies_to_the_apps_handlers(strict, state):
 def test_the_worker_refuses_an_unknown_backend():
     with pytest.raises(CommandError, match="--backend"):
         call_command("flowfabric_worker", backend="other")
+
+
+def test_the_worker_reports_an_unusable_store_without_a_traceback(monkeypatch):
+    tasks.task(current_tenant)
+    monkeypatch.setattr(
+        "flowfabric.sync.FlowFabric.run_worker", Mock(side_effect=StoreUnusable("it is too new"))
+    )
+    with pytest.raises(CommandError, match="it is too new"):
+        call_command("flowfabric_worker")
 
 
 def test_a_task_carries_the_values_of_its_enqueue_and_not_of_the_commit():

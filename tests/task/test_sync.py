@@ -81,3 +81,17 @@ async def test_a_steps_stop_iteration_is_the_cause_of_a_runtime_error_in_every_r
 
     await (await ff.submit(ff.handler(plain))).result()
     assert causes == [StopIteration, StopIteration]
+
+
+async def test_a_step_of_a_sync_handler_can_follow_its_child(ff, sim):
+    @ff.handler
+    async def child(task: Task):
+        await task.sleep(60)
+
+    @ff.handler
+    def parent(task: SyncTask):
+        run = task.submit(child)
+        run.result()
+        return task.step("follow", lambda: [update.name for update in run.follow()])
+
+    assert "ended" in await (await ff.submit(parent)).result()

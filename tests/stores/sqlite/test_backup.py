@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import apsw
 import pytest
@@ -286,3 +287,25 @@ class TestAnotherFileOfThatName:
         await moved.open()
         assert (await record_of(moved, counter().key)).frame_count == 7
         await moved.close()
+
+
+async def test_a_backup_into_a_missing_folder_says_what_to_do(open_store, path, tmp_path):
+    await open_store()
+    with pytest.raises(errors.StoreUnusable, match="writable directory"):
+        back_up(path, str(tmp_path / "missing" / "copy.db"), progress=silent)
+
+
+def test_an_empty_file_gives_no_backup(tmp_path):
+    (tmp_path / "empty.db").touch()
+    with pytest.raises(errors.StoreUnusable, match="nothing to copy"):
+        back_up(str(tmp_path / "empty.db"), str(tmp_path / "copy.db"), progress=silent)
+    assert names(tmp_path, "*copy*") == []
+
+
+async def test_a_backup_needs_no_hard_links(open_store, path, tmp_path, monkeypatch):
+    await open_store()
+    back_up(path, str(tmp_path / "linked.db"), progress=silent)
+    monkeypatch.setattr("os.link", Mock(side_effect=PermissionError))
+    back_up(path, str(tmp_path / "copy.db"), progress=silent)
+    assert names(tmp_path, "*copy*") == ["copy.db"]
+    assert len(content_of(tmp_path / "copy.db")) == len(content_of(tmp_path / "linked.db"))

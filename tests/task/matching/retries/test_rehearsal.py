@@ -275,3 +275,33 @@ async def test_a_cleanup_that_the_end_of_a_rehearsal_causes_gets_no_other_calls_
 
     await finish(job, "job")
     assert set(results) == {"closed"}
+
+
+@pytest.mark.realtime
+async def test_a_rehearsal_that_hangs_is_stopped_and_the_retry_runs(finish, did, monkeypatch):
+    monkeypatch.setattr("flowfabric.worker.runs.rehearsal.REHEARSAL_S", 0.05)
+
+    async def job(task: Task):
+        world.tries["runs"] += 1
+        if world.tries["runs"] == 2:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                act("stopped")
+        await alerting(task)
+
+    await finish(job, "job")
+    assert did == ["alert", "stopped", "job"]
+
+
+async def test_a_rehearsal_repeats_no_submission(ff, finish, did, rehearsed):
+    @ff.handler
+    async def page():
+        act("page")
+
+    async def job(task: Task):
+        await ff.submit(page)
+        await alerting(task)
+
+    await finish(job, "job")
+    assert (sorted(did), rehearsed) == (["alert", "job", "page"], [0])
