@@ -296,6 +296,7 @@ async def test_a_value_whose_blob_is_missing_for_a_while_is_not_journalled_witho
     assert await run.result() == LARGE
 
 
+@pytest.mark.central
 async def test_a_sync_handlers_step_outlasts_an_outage(sim, ff, bucket, impatient):
     @ff.handler(retries=0)
     def main(task: SyncTask) -> str:
@@ -377,6 +378,7 @@ async def test_a_value_that_a_codec_refuses_is_no_outage(sim, ff, bucket, call):
         await (await ff.submit(main)).result()
 
 
+@pytest.mark.central
 async def test_a_handler_is_held_back_while_a_blob_of_a_flows_result_is_missing(sim, ff, bucket):
     @ff.handler(retries=0)
     async def main(task: Task) -> str:
@@ -409,6 +411,7 @@ async def test_a_reason_is_withheld_whatever_its_message_begins_with(sim, ff):
     assert ("Held back" in sentence, "hush" in sentence) == (True, False)
 
 
+@pytest.mark.central
 async def test_a_submitter_gets_a_retryable_error_in_an_outage(sim, ff, bucket):
     bucket.write_errors.append(error := OSError("down"))
     with pytest.raises(errors.CodecUnavailable, match="offload") as raised:
@@ -416,6 +419,7 @@ async def test_a_submitter_gets_a_retryable_error_in_an_outage(sim, ff, bucket):
     assert (raised.value.__cause__, await ff.runs().count()) == (error, 0)
 
 
+@pytest.mark.central
 async def test_a_sweep_reports_an_outage_of_its_bucket(sim, bucket, monkeypatch):
     def names():
         raise OSError("down")

@@ -251,6 +251,7 @@ async def test_a_run_is_held_back_while_decode_fails_and_then_continues(part):
         assert await run.result() == value
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_if_encode_fails_nothing_is_submitted_and_a_step_is_not_repeated():
     codec, calls = Compress(), []

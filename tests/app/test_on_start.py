@@ -48,6 +48,7 @@ def test_a_function_that_wants_arguments_is_refused(ff):
         ff.on_start(lambda app: None)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "declare",
     [

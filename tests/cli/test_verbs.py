@@ -64,6 +64,7 @@ def test_a_file_with_a_wrong_line_submits_nothing(shell: Shell) -> None:
     assert not (shell.folder / "work.db").exists()
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "words",
     [
@@ -270,6 +271,7 @@ def test_a_backup_is_a_store_of_its_own(shell: Shell) -> None:
     assert "exists already" in shell.err
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("url", "code", "words"),
     [

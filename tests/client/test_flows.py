@@ -92,6 +92,7 @@ class TestRunning:
             assert await run.member(three).result() == 3
             assert await run.state() == "completed"
 
+    @pytest.mark.central
     @pytest.mark.parametrize("in_handler", [False, True])
     async def test_a_member_keeps_the_values_that_it_was_added_with(
         self, app: FlowFabric, in_handler: bool

@@ -276,6 +276,7 @@ async def test_a_heartbeat_restores_a_schedule_that_the_store_has_lost(bed, by_h
     await bed.unchanging(renewal)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("by_handler", "story"),
     [
@@ -331,6 +332,7 @@ async def test_the_first_declaration_keeps_a_limit_that_an_operator_may_have_cha
     assert [one.declared for one in found.overrides] == [12] * (limit != 12)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_the_first_declaration_keeps_times_that_an_operator_may_have_changed(bed, is_changed):
     await bed.execute(scheduling(bed))

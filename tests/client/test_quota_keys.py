@@ -107,6 +107,7 @@ async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_
     assert set(seen) == {"a", "b"}
 
 
+@pytest.mark.central
 async def test_an_execution_that_resumes_needs_a_slot_but_no_room_in_the_rate_window(ff, sim):
     @ff.handler(quota="q", quota_key=lambda _: 7)
     async def nap(task: Task) -> float:
@@ -139,6 +140,7 @@ async def test_the_work_of_a_key_goes_on_after_its_worker_died(ff, sim):
     assert [await run.result() for run in await ff.submit_many(fragile, [None] * 2)] == [1, 1]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "options",
     [

@@ -77,6 +77,7 @@ NAMED, ANY = waitpoint("a", names=("go",)), waitpoint("b")
 OTHER, PUBLISHED, GO = waitpoint("c", names=("stop",)), waitpoint("d", "pending"), waitpoint("go", "pending")
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("entries", "expected"),
     [

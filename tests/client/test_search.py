@@ -114,6 +114,7 @@ async def test_a_sync_handler_sets_tags_inside_and_outside_steps(ff, sim):
     assert await ff.runs(tags={"stage": "one"}).count() == 0
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "tags",
     [{"a": 1}, {"flowfabric.schedule": "x"}, {"app.tenant": "other"}, {str(n): "" for n in range(64)}, "a=b"],

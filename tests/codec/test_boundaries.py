@@ -148,6 +148,7 @@ def test_a_reader_that_demands_another_type_does_not_get_an_unvalidated_result()
         decode_result(*encode_result("text", int, "step"), int, is_own_type=False)
 
 
+@pytest.mark.central
 def test_the_blocking_api_keeps_values_too():
     app = sync.FlowFabric()
     seen = []
@@ -212,6 +213,7 @@ async def test_notes_frames_and_untyped_steps_hold_plain_data(ff, sim):
     ]
 
 
+@pytest.mark.central
 async def test_the_run_of_an_agent_can_be_one_step(ff, sim):
     agent, seen = Agent(TestModel(custom_output_text="hello")), []
 
@@ -337,6 +339,7 @@ async def test_an_input_for_a_handler_without_parameters_is_reported_once(ff, si
     assert caplog.text.count("handler 'ticking' takes no input") == 1
 
 
+@pytest.mark.central
 async def test_a_key_that_was_stored_without_marks_still_finds_its_work():
     """Earlier releases wrote a model as they wrote the dict of all its fields."""
     async with FlowFabric("memory://") as app:

@@ -203,6 +203,7 @@ LOST: list[tuple[Any, Any, str]] = [
 ]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("value", "kind", "words"), LOST, ids=lambda one: one if isinstance(one, str) else ""
 )

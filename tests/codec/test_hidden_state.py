@@ -120,6 +120,7 @@ def arrivals(part, part_kind):
         yield inner(decode_value(*encode_message(value), kind))
 
 
+@pytest.mark.central
 def test_the_expired_fields_of_an_object_in_a_session_are_loaded(session):
     order, row = committed(session, Order(paid=True)), committed(session, Row(price=Decimal("1.50")))
     assert decode_value(*encode_value([order])) == [{"id": 1, "paid": True, "lines": []}]
@@ -127,6 +128,7 @@ def test_the_expired_fields_of_an_object_in_a_session_are_loaded(session):
     assert not session.dirty
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("make", "kind"), [(lambda: Order(paid=True), Any), (Row, Any), (Row, Row)])
 def test_an_expired_object_without_a_session_is_refused(session, make, kind):
     record = committed(session, make())
@@ -190,6 +192,7 @@ def test_a_zone_from_dateutil_arrives_as_the_same_zone(caplog):
     assert not caplog.records
 
 
+@pytest.mark.central
 def test_an_offset_with_seconds_keeps_its_instant_and_its_zone():
     old = datetime(1930, 3, 20, 9, tzinfo=ZoneInfo("Africa/Monrovia"))
     assert {repr(read) for read in arrivals(old, datetime)} == {repr(old)}

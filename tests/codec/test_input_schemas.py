@@ -164,6 +164,7 @@ def test_a_type_without_validators_is_checked_exactly(kind):
     assert refused(kind, OBJECTS) == [value for value in OBJECTS if not is_read(kind, value)]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("kind", "value"),
     [

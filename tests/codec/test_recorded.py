@@ -128,6 +128,7 @@ def read_later(value, kind):
     return decode_result(*stored, kind, keeps_fields=True)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_result_keeps_its_fields_at_any_depth(kind):
     outer = msgspec.defstruct("Outer", [("items", dict[str, list[tuple[int, kind | None]]])])

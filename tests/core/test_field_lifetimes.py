@@ -140,7 +140,6 @@ def test_the_table_has_every_field_once():
     assert sorted(field for field, *_ in ROWS) == sorted(Execution.__struct_fields__)
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_a_field_is_kept_or_reset_as_the_table_says(book, operation):
     assert measure(book, operation) == {field: fates[OPERATIONS.index(operation)] for field, *fates in ROWS}

@@ -35,6 +35,7 @@ async def test_a_key_whose_reservation_was_lost_finds_its_execution(bed):
         assert repeated == ExecutionDuplicate(execution_id=first)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_replayed", [True, False])
 async def test_an_expired_key_does_not_find_its_execution(bed, is_replayed):
     fields = {"idempotency_key": "upload", "policy": ExecutionPolicy(dedup_window_ms=1_000)}

@@ -76,6 +76,7 @@ async def test_a_lock_without_waiters_or_within_one_partition_is_not_checked(bed
     assert not await bed.store.read_index(DUE_LOCK_CHECK, "")
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("ending", ["completed", "stopped", "superseded"])
 async def test_a_quota_slot_is_kept_while_in_use_and_freed_if_its_release_was_lost(bed, ending):
     quota = partition_of(quota_identity(await new_quota(bed, cap=2)))

@@ -76,6 +76,7 @@ async def test_merging_the_ledger_of_a_deleted_run_adds_nothing(ff, sim):
     assert sum((await spent(ff.engine, "7d"))["tokens"]) == 60
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_many_reports_are_one_write_which_counts_once_if_it_is_repeated(
     ff, sim, monkeypatch, is_applied

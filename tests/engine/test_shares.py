@@ -325,6 +325,7 @@ async def test_a_split_cost_gives_the_results_of_a_whole_one(twins, seed):
             await twins.ask(ReadCostArgs(execution_id=ancestor.execution_id))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_refused_first", [True, False])
 async def test_a_settlement_makes_room_for_a_waiter_although_the_budget_is_contended(twins, is_refused_first):
     await twins.ask(budget_creation(hard=100, on_hard_limit=OnHardLimit.PAUSE))

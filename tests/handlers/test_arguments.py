@@ -197,6 +197,7 @@ MISFITS = [
 ]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("value", "words"), MISFITS)
 async def test_a_plain_input_that_does_not_fit_is_refused_or_held_back(ff, simulating, value, words):
     async with simulating(ff) as sim:
@@ -440,6 +441,7 @@ async def test_an_optional_parameter_that_no_input_fills_may_have_any_annotation
 async def order(cart: str, item: str, count: int = 1, *, shop: str = "main") -> None: ...
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("function", "key"),
     [
@@ -460,6 +462,7 @@ def test_a_key_function_gets_the_same_arguments_with_defaults(ff, function, key)
     assert handler.quota_key_of(*handler.bind("7", "lamp").encoded()) == key
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("function", "words"),
     [

@@ -187,6 +187,7 @@ async def takes_unreadable(value: Callables) -> None: ...
 async def gives_unreadable() -> list[Callables]: ...  # type: ignore[empty-body]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("function", "words"),
     [

@@ -168,6 +168,7 @@ async def test_an_input_keeps_its_meaning_or_is_held_back(change, door):
             assert len(calls) == 1
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("change", ["default added", "last removed", "optional one named", "class named"])
 async def test_an_encrypted_input_by_name_keeps_its_meaning(change):
     (before, value, after, expected), calls, codec = CHANGES[change], [], Encrypt({"only": bytes(32)})
@@ -244,6 +245,7 @@ async def test_a_debounced_run_gets_the_binding_of_its_last_input():
     assert calls == [NAMED]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("name", ["user", "data"])
 async def test_a_repeated_schedule_keeps_its_meaning_unless_its_parameters_are_gone(name):
     calls = []
@@ -274,6 +276,7 @@ async def test_an_input_of_an_earlier_release_is_read_by_the_deployed_signature(
     assert calls == [{"user": NAMED}]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("before", ["user: str, channel: str", "user: str, channel='mail'"])
 async def test_a_key_finds_arguments_by_name_after_a_default_is_added(before):
     async with deployed(app(before, [])) as at:
@@ -285,6 +288,7 @@ async def test_a_key_finds_arguments_by_name_after_a_default_is_added(before):
                 assert (await ff.submit("notify", NAMED, idempotency_key=key)).duplicate
 
 
+@pytest.mark.central
 async def test_documents_and_commands_can_name_arguments_that_could_be_the_first():
     calls, call, text = [], {"kind": "notify", "arguments": NAMED}, json.dumps(NAMED)
     async with deployed(app("user, channel='mail'", calls)) as at:
@@ -331,6 +335,7 @@ async def test_the_page_starts_a_run_with_optional_arguments(first, fields, valu
     assert calls == [{"to": value, "channel": channel, "dry_run": True} for channel in ("mail", "sms")]
 
 
+@pytest.mark.central
 async def test_the_page_corrects_an_optional_argument_and_keeps_the_first():
     calls = []
     async with deployed(app("day: datetime, channel: str = 'mail'", calls)) as at:

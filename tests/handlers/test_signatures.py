@@ -126,6 +126,7 @@ CONSTRAINED = [
 ]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_single", [True, False])
 @pytest.mark.parametrize(("hint", "default", "valid", "invalid"), CONSTRAINED)
 def test_a_constraint_refuses_only_what_violates_it_and_no_run_that_has_begun(
@@ -144,6 +145,7 @@ def test_a_constraint_refuses_only_what_violates_it_and_no_run_that_has_begun(
     assert parameters.decode(*earlier, has_begun=True) == unconstrained.decode(*earlier)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_single", [True, False])
 @pytest.mark.parametrize(
     ("hint", "default", "expected"),
@@ -173,12 +175,14 @@ def test_an_omitted_argument_gets_the_default_of_its_field(hint, default, expect
     assert not isinstance(expected, list) or first["value"] is not second["value"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("default", [Field(), Field(...), fastapi.Body(), dataclasses.field(), attrs.field()])
 def test_a_field_without_a_default_is_required(default):
     with pytest.raises(Undecodable, match="argument 'value' is missing"):
         stored(parameters_with(int, default, is_single=False))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_single", [True, False])
 @pytest.mark.parametrize(
     ("hint", "given", "expected"),
@@ -237,6 +241,7 @@ async def test_a_default_inside_annotated_keeps_the_form_of_a_plain_input(ff, si
     assert [await (await ff.submit(add, value)).result() for value in ({"a": 1, "b": 1}, [1])] == [2, 4]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("takes_task", [True, False])
 async def test_a_factory_gives_every_attempt_the_same_value(ff, sim, takes_task):
     seen = []
@@ -255,6 +260,7 @@ async def test_a_factory_gives_every_attempt_the_same_value(ff, sim, takes_task)
     assert seen[0] == seen[1] != seen[2]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("lock", [None, lambda _: None])
 async def test_a_rerun_sees_what_a_validator_returned_in_the_first_run(ff, sim, lock):
     numbers, seen = itertools.count(), []

@@ -218,6 +218,7 @@ async def test_a_wait_or_a_step_inside_the_transaction_is_refused(ff, sim, datab
     assert database.counts() == (0, 0)
 
 
+@pytest.mark.central
 @only("sqlite")
 async def test_use_outside_a_step_twice_in_a_step_or_without_transactions_is_refused(ff, sim, database):
     autocommit = sessionmaker(database.engine.execution_options(isolation_level="AUTOCOMMIT"))
@@ -256,6 +257,7 @@ async def test_a_database_step_keeps_its_result_type_in_a_thread_and_in_a_map(ff
         assert all(connection.scalars(select(step_table.c.created_at)))
 
 
+@pytest.mark.central
 @only("sqlite")
 async def test_a_stored_result_that_no_longer_fits_holds_the_execution_back(ff, sim, database):
     def pay_as_text(session: Session) -> str:
@@ -310,6 +312,7 @@ class AsyncReverse:
     decode = encode
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("database", "codec", "timeout"),
     [
@@ -338,6 +341,7 @@ async def test_the_table_has_results_after_all_codecs_but_offload(database, code
     assert (codec.name.encode() in stored, b"offload" in stored, b"ada@" in stored) == (True, False, False)
 
 
+@pytest.mark.central
 @only("sqlite")
 async def test_an_async_codec_is_left_out_for_a_sync_function_in_the_event_loop(database, caplog):
     ff = FlowFabric("memory://", codec=AsyncReverse())

@@ -67,6 +67,10 @@ def test_first(store): pass
 def test_second(): pass
 def test_third(): pass
 def test_fourth(): pass
+
+@pytest.mark.central
+@pytest.mark.parametrize("case", ["valkey", "one", "two"])
+def test_rule(case): pass
 """
 SLOW_TESTS = """
 import pytest
@@ -103,6 +107,8 @@ QUICK = {
     "test_second",
     "test_third",
     "test_alone",
+    "test_rule[one]",
+    "test_rule[two]",
 }
 REST = {
     "test_process",
@@ -119,6 +125,7 @@ REST = {
     "test_first[valkey]",
     "test_first[sqlite]",
     "test_fourth",
+    "test_rule[valkey]",
 }
 
 

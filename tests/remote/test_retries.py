@@ -65,6 +65,7 @@ def test_the_servers_retryable_flag_overrides_the_status_code(code: int) -> None
     assert not may_succeed_later(code, {"retryable": False})
 
 
+@pytest.mark.central
 @pytest.mark.scenario("HTTP-013")
 @pytest.mark.parametrize(
     "failure",

@@ -107,6 +107,7 @@ async def test_a_branch_inside_a_step_belongs_to_that_step(ff, sim) -> None:
     assert shop.asked == {"lamp": 2, "chair": 2}
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_threads_without_an_order_may_use_each_name_once(ff, sim) -> None:
     def price(task: SyncTask, name: str) -> str:

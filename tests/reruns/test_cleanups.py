@@ -141,6 +141,7 @@ async def test_a_wait_that_an_interrupt_would_simply_end_has_no_cleanup(name):
     assert not await has_cleanup_in(WITHOUT_CLEANUP[name])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("name", WITH_CLEANUP)
 async def test_a_wait_has_cleanup_if_an_interrupt_might_run_code(name):
     assert await has_cleanup_in(WITH_CLEANUP[name])

@@ -155,6 +155,7 @@ FOLLOWING = {
 }
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("case", FOLLOWING)
 async def test_unchanged_code_follows_the_stored_order(case):
     stored, arrived, expected = FOLLOWING[case]

@@ -76,6 +76,7 @@ async def states_of():
     hooks.uninstall(loop)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("join", JOINS)
 async def test_a_join_is_idle_only_if_it_waits_for_the_handlers_own_futures(states_of, join):
     assert await states_of(lambda: JOINS[join](Join())) == {State.IDLE}
@@ -306,6 +307,7 @@ BELONGINGS = {
 }
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("belonging", BELONGINGS)
 async def test_a_heartbeat_that_only_reports_does_not_keep_the_worker(ff, sim, monkeypatch, belonging):
     answers, search = [], background._may_call

@@ -139,6 +139,7 @@ async def raced(task):
     await task.race(task.sleep(5), task.wait_for_signal("never"))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("wait", [timed_out, raced])
 async def test_a_restored_wait_is_cancelled_at_its_place(wait):
     def app(wait, seen):

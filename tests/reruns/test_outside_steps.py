@@ -188,6 +188,7 @@ async def test_the_clock_reads_the_same_after_many_frames(ff, sim, did):
     assert did == [did[0]] * 2
 
 
+@pytest.mark.central
 async def test_a_task_that_outlives_its_run_can_submit_and_wait(ff, sim, did):
     outbox, senders = asyncio.Queue(), []
 

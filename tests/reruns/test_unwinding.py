@@ -51,6 +51,7 @@ CALLS = {
 }
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("place", ["handler", "background task"])
 async def test_no_call_in_a_finally_block_begins_or_writes(app, ending, did, place):
     refused = []
@@ -505,6 +506,7 @@ async def test_a_finally_block_runs_its_step_after_a_timeout_with_a_retry(app, d
     assert did == ["deleted"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_a_renewal_that_a_suspension_has_overtaken_cancels_only_cleanup_that_hangs(
     app, did, hangs, monkeypatch

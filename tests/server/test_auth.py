@@ -174,6 +174,7 @@ def test_a_tokens_file_is_read(tmp_path: Path) -> None:
     assert "secret" not in path.read_text()
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("written", "ms"),
     [
@@ -196,6 +197,7 @@ def test_a_token_that_is_wrong_is_named_by_its_line(tmp_path: Path) -> None:
         read_tokens(path)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "text",
     [

@@ -42,6 +42,7 @@ async def check(app, sim, run, role):
         return await dry_run(engine, app.handlers, "default", run.execution_id)
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "step", "result", "part"),

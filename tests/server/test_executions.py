@@ -189,6 +189,7 @@ async def test_a_body_that_is_no_json_is_refused(client: httpx.AsyncClient) -> N
     assert (await client.post("/v1/executions", content=b"{}")).status_code == 415
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("declared", [True, False])
 async def test_a_body_beyond_the_limit_is_not_read(client: httpx.AsyncClient, declared: bool) -> None:
     body = b" " * (64 * 1024 + 1)

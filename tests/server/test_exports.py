@@ -121,6 +121,7 @@ async def test_no_cell_starts_a_formula(client, start):
     assert (row["result"], row["result_base64"], row["attempts"]) == ("null", "", "0")
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("cause", ["disconnect", "shutdown", "token"])
 async def test_an_export_stops_reading_when_it_is_interrupted(client, engine, second_read, cause):
     await submit(client, 2)

@@ -17,6 +17,7 @@ async def test_an_error_names_its_member_once(client, ship, validate):
     assert answer.json()["message"].count("member 'ship'") == 1
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("value", "error"), [("one", InvalidInput), (1, LaneClosed)])
 async def test_a_declaration_and_a_closed_lane_name_the_member(value, error):
     ff = FlowFabric("memory://")

@@ -182,6 +182,7 @@ async def test_a_graph_can_be_validated_only(client: httpx.AsyncClient) -> None:
     assert (await client.get("/v1/view/flows")).json()["flows"] == []
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "members",
     [

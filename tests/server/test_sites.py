@@ -20,6 +20,7 @@ def client_of(app, base_url="http://127.0.0.1"):
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url=base_url)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("environment", "own", "foreign"),
     [

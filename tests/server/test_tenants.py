@@ -145,6 +145,7 @@ async def test_a_public_route_answers_a_tenant_that_is_at_its_limit(
         gate.opened.set()
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("method", "path", "body"), WAITING, ids=[path for _, path, _ in WAITING])
 async def test_long_polls_are_counted_separately(
     client: httpx.AsyncClient, service: Service, method: str, path: str, body: Any

@@ -492,6 +492,7 @@ class TestStreams:
         assert answer.status_code == 400
         assert answer.json()["error"]
 
+    @pytest.mark.central
     @pytest.mark.parametrize("query", ["limit=0", "block_ms=30001", "after=start", "after=end", "after=-"])
     async def test_tails_beyond_the_rules(self, client: httpx.AsyncClient, query: str) -> None:
         answer = await client.get(f"{STREAM}/tail?{query}")

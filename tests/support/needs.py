@@ -1,6 +1,7 @@
 """The pytest plugin that divides the suite into ``make test`` and ``make test-rest``.
 
-``make test`` runs each test's first case without a marker of ``REST``, and all ``essential`` cases.
+``make test`` runs each test's first case without a marker of ``REST``, all ``central`` cases without a need,
+and all ``essential`` cases.
 ``slow`` alone never removes a whole file: its first three tests stay quick.
 A parameter that names a database server implies the marker ``server``, and Hypothesis implies ``exhaustive``.
 A test without a declared need fails if it starts a process, binds a socket or asks for a database server.
@@ -111,7 +112,7 @@ def _has_marker(item, names):
 @cache
 def _is_rest_module(path):
     text = path.read_text("utf-8")
-    return MODULE_MARKER.search(text) is not None and "mark.essential" not in text
+    return MODULE_MARKER.search(text) is not None and not re.search(r"mark\.(central|essential)", text)
 
 
 def _quick_cases(cases):
@@ -120,7 +121,9 @@ def _quick_cases(cases):
     if _is_rest_module(cases[0].path):
         return []
     essential = [case for case in cases if case.get_closest_marker("essential")]
-    return essential + (_first_cases(cases, REST) or _first_cases(cases, ALWAYS_REST)[:SLOW_TESTS_KEPT])
+    central = [case for case in cases if case.get_closest_marker("central") and not _has_marker(case, NEEDS)]
+    first = _first_cases(cases, REST) or _first_cases(cases, ALWAYS_REST)[:SLOW_TESTS_KEPT]
+    return essential + central + first
 
 
 def _first_cases(cases, markers):

@@ -164,6 +164,7 @@ async def test_a_late_worker_orders_the_failure_of_a_child_and_a_timer(ff, sim, 
     assert await run.result() == winner
 
 
+@pytest.mark.central
 async def test_a_loser_does_not_get_its_own_cancellation_as_results(ff, sim):
     results = []
 

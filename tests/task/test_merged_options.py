@@ -141,6 +141,7 @@ async def test_only_similar_deadlines_share_a_run_which_has_the_earliest(ff, sim
     assert await first.state() == "expired"
 
 
+@pytest.mark.central
 async def test_relative_deadlines_share_a_batch_behind_a_busy_lock_for_half_their_time(ff, sim):
     @ff.handler(lock="a", overlap=Batch(9, within=1))
     async def slow(task: Task, items: list) -> None:
@@ -154,6 +155,7 @@ async def test_relative_deadlines_share_a_batch_behind_a_busy_lock_for_half_thei
     assert duplicates == [[False, False], [True, True], [True, True], [False, True]]
 
 
+@pytest.mark.central
 async def test_an_item_does_not_postpone_a_batch_beyond_its_deadline(ff, sim):
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)
     runs = [await ff.submit(handler, [delay], delay=delay, deadline=delay + 2) for delay in (60, 63)]
@@ -189,6 +191,7 @@ async def test_a_run_its_fork_and_its_hook_are_found_by_the_tags_of_every_submis
         assert await ff.runs().count() == 0
 
 
+@pytest.mark.central
 @both
 @pytest.mark.parametrize("bound", [("MERGED_TAGS_MAX", 2), ("MERGED_TAG_CHARS_MAX", 5)])
 async def test_too_many_tags_open_the_next_run(ff, sim, monkeypatch, overlap, bound):
@@ -223,6 +226,7 @@ async def test_each_key_keeps_its_own_window(ff, simulating, overlap):
             assert set(await bound_keys()) == set(["short", "first", "usual", "long"][expired:])
 
 
+@pytest.mark.central
 async def test_a_key_whose_window_has_ended_can_be_used_with_a_longer_one(ff, sim):
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)
     await ff.submit(handler, [1])
@@ -239,6 +243,7 @@ async def test_a_deletion_frees_every_key(ff, sim):
         await runs[0].delete()
 
 
+@pytest.mark.central
 async def test_too_many_windows_open_the_next_run(ff, sim, monkeypatch):
     monkeypatch.setattr(merges, "KEY_WINDOWS_MAX", 2)
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)
@@ -382,6 +387,7 @@ async def test_a_later_submission_does_not_overtake_the_replay_of_a_debounced_ru
     assert saved == [1, 2]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("options", [{"overlap": "queue"}, {"priority": 5}], ids=["queued", "debounced"])
 async def test_a_replay_stays_behind_a_debounced_run_with_an_older_input(ff, sim, options):
     save, saved = saving(ff)

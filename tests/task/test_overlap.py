@@ -505,6 +505,7 @@ def saver(ff, **options):
     return save, saved
 
 
+@pytest.mark.central
 @everywhere
 @pytest.mark.parametrize("is_by_name", [False, True])
 async def test_a_queued_submission_keeps_its_place_among_debounced_ones(simulating, is_by_name):

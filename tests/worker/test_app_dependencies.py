@@ -126,6 +126,7 @@ def test_a_provider_of_the_app_is_shared_with_a_sync_handler_runs_in_its_thread_
     assert calls == ["fake"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("scope", "runs"), [("run", 3), ("worker", 1)])
 async def test_a_waiting_handler_does_not_keep_a_dependency_of_the_app_open(scope, runs):
     ff, started = FlowFabric("memory://", dependencies=[Depends(logged([], "a"), scope=scope)]), []

@@ -129,6 +129,7 @@ async def test_a_bulk_replay_keeps_the_order_of_runs_that_were_submitted_togethe
     assert prices == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.central
 @everywhere
 @pytest.mark.parametrize("batch", [1, 256])
 @pytest.mark.parametrize("is_inline", [False, True])

@@ -156,6 +156,7 @@ async def test_a_copy_is_not_used_if_an_early_entry_differs(scene):
     assert await scene.say("d") == ["a3", "b1", "c2", "d4"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("steps", [40, CONFIRMED_ENTRIES_MAX + 1])
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_a_run_that_asks_to_stay_does_so_from_its_first_lease_unless_a_step_was_lost(steps, is_lost):

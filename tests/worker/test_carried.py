@@ -132,6 +132,7 @@ async def test_a_schedule_carries_the_values_of_its_creation(ff, sim):
             await ff.create_schedule("hourly", Every(3_600), "current")
 
 
+@pytest.mark.central
 async def test_a_schedule_keeps_the_first_value_of_an_uncompared_variable():
     async with FlowFabric("memory://", carry={"app.request": Carried(tenant, compared=False)}) as ff:
         for value in ("first", "second"):
@@ -191,6 +192,7 @@ async def test_another_tenant_conflicts_and_another_request_gets_the_same_run(ff
             await submit_both()
 
 
+@pytest.mark.central
 async def test_a_value_that_cannot_be_carried_is_refused_and_never_dropped(ff, sim):
     full = {f"app.tag{number}": "" for number in range(64)}
     with (
@@ -208,6 +210,7 @@ async def test_a_value_that_cannot_be_carried_is_refused_and_never_dropped(ff, s
     assert await ff.runs().count() == 0
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "carry",
     [
@@ -223,6 +226,7 @@ def test_an_invalid_carry_is_refused_when_the_app_is_created(carry):
         FlowFabric("memory://", carry=carry)
 
 
+@pytest.mark.central
 async def test_a_child_that_a_handlers_own_thread_submits_keeps_the_carried_value():
     variable = ContextVar("variable")
     ff = FlowFabric(carry={"app.tenant": variable})

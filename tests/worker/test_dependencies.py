@@ -90,6 +90,7 @@ async def test_a_worker_opens_its_values_once_at_first_use_and_closes_them_when_
     assert log == ["open pool", "open client", "client", "client", "close client", "close pool"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("scope", ["run", "worker"])
 async def test_a_provider_that_fails_costs_an_attempt_and_is_asked_again(ff, sim, scope):
     divisors = [1, 0]

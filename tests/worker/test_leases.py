@@ -91,6 +91,7 @@ async def test_a_revoked_lease_stops_the_handler_which_reports_nothing(app: Flow
     assert record.lease.state == "revoked"
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_cancelled_execution_stops_its_handler(app: FlowFabric) -> None:
     stopped = asyncio.Event()
@@ -252,6 +253,7 @@ async def test_frames_written_side_by_side_are_written_once_although_their_repli
     assert [frame.payload for frame in page.frames] == [b"", *(b"%d" % number for number in range(40))]
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_worker_survives_faults_while_it_claims(caplog: pytest.LogCaptureFixture) -> None:
     store = Broken(MemoryStore())
@@ -508,6 +510,7 @@ async def test_after_an_outage_a_worker_renews_its_leases_before_it_claims():
     assert begun == [0]
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_handler_that_ignores_its_timeout_expires_long_before_its_next_renewal(app):
     may_end = asyncio.Event()

@@ -187,6 +187,7 @@ async def test_a_resent_write_of_another_branch_does_not_hide_a_lost_one(scene):
     assert ran.count("early") == 2
 
 
+@pytest.mark.central
 async def test_a_resident_handler_forgets_a_lost_step(scene):
     numbers = iter(range(9))
 

@@ -159,6 +159,7 @@ NEVER_KEPT = [in_a_step, in_a_reservation, beside_a_background_task, beside_a_ti
 NEVER_KEPT += map(after_reading, ["resumed", "fence", "notes"])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("code", "resident", "is_kept"),
     [(code, resident, bool(resident)) for code in HOLDING for resident in (None, True)]

@@ -21,6 +21,7 @@ def short(monkeypatch):
         monkeypatch.setattr(f"flowfabric.{name}", 0.02)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_busy", [False, True])
 async def test_a_worker_and_its_app_stop_although_the_store_is_silent(short, is_busy):
     ff, begun = FlowFabric(store=(store := SilentStore())), asyncio.Event()

@@ -13,6 +13,7 @@ from tests.campaigns.interleavings.overtaking import Process, play
 NOW_MS = 1_700_000_000_000
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("target", ["run", "flow"])
 async def test_data_that_expires_before_it_is_marked_is_not_found(target):
     base = MemoryStore()

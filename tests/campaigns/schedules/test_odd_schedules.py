@@ -46,6 +46,7 @@ async def test_the_others_run(ff, sim, oddity):
     assert [await ff.runs(schedule=name).count() for name in ("before", "odd", "usual")] == [3, 1, 3]
 
 
+@pytest.mark.central
 async def test_the_others_are_listed(ff, client, oddity):
     assert {"before", "usual"} <= {(await one.view()).name async for one in ff.schedules()}
     for path in ("/v1/schedules", "/ui/schedules"):
@@ -61,6 +62,7 @@ async def test_a_schedule_with_an_unknown_zone_is_shown_in_utc_and_says_so(ff, c
         assert "tzdata" in (await client.get(path)).raise_for_status().text
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("oddity", ["zone"], indirect=True)
 async def test_a_schedule_catches_up_once_its_zone_is_known(ff, sim, oddity, monkeypatch):
     await sim.advance(2 * HOUR)

@@ -51,6 +51,7 @@ async def test_a_schedule_follows_its_handler_to_another_lane(catch_up):
     assert times == hours(5)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("catch_up", ["none", "latest", "all"])
 async def test_a_restart_across_a_due_time_loses_no_later_time(catch_up):
     ff = app(times := [], schedule=hourly(overlap="cancel", catch_up=catch_up))
@@ -63,6 +64,7 @@ async def test_a_restart_across_a_due_time_loses_no_later_time(catch_up):
     assert times == hours(5)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("catch_up", ["none", "latest"])
 @pytest.mark.parametrize("overlap", ["skip", "cancel"])
 async def test_a_short_restart_starts_no_burst(overlap, catch_up):

@@ -106,6 +106,7 @@ def test_a_renamed_step_fails_the_check_without_a_version(check, inserted):
     assert (check(body), charges) == ((0, ""), [])
 
 
+@pytest.mark.central
 @pytest.mark.slow
 def test_drift_fails_only_a_strict_check(check):
     def body(task):

@@ -83,6 +83,7 @@ def test_the_worker_drains_when_dev_is_killed(shell, dev):
     assert shell.json("workers", "list")["workers"] == []
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("code", "advice"),
     [

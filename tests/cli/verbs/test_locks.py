@@ -25,6 +25,7 @@ def test_a_submission_joins_an_open_run(shell, overlap, shown):
     assert shown in shell.out("show", first)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("overlap", ["allow", "batch:9", "batch:0:1m", "debounce:1h:1m"])
 def test_an_invalid_overlap_is_refused(shell, overlap):
     assert shell.run("submit", "greet", "[1]", "--lock", "a", "--overlap", overlap)[0] != 0

@@ -3,6 +3,7 @@
 import pytest
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("verb", "creation", "change", "setting", "shown"),
     [

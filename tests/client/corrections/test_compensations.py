@@ -233,6 +233,7 @@ async def test_under_encryption_the_digest_is_keyed(simulating):
     assert len({0, *fingerprints}) == 3
 
 
+@pytest.mark.central
 async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating, monkeypatch):
     monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     ordering(ff)
@@ -255,6 +256,7 @@ async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating,
     assert refunds == [100]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("source", ["dependency", "field of a dependency", "closure", "module"])
 async def test_the_state_of_a_shared_client_is_not_compared(ff, sim, source):
     @dataclass
@@ -301,6 +303,7 @@ async def test_trust_lasts_until_the_next_correction(ff, sim, door):
     assert "'refund'" in await why(sim, await again(run, input=Order(500)))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("version", [None, 1])
 @pytest.mark.parametrize("name", ["Adah", ""], ids=["changed", "left out"])
 @pytest.mark.parametrize("is_fork_first", [False, True])

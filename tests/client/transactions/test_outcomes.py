@@ -106,6 +106,7 @@ async def test_several_acts_in_one_transaction_see_each_other(party: Party) -> N
     assert await exists(first)
 
 
+@pytest.mark.central
 async def test_an_execution_that_exists_is_found_inside_a_transaction(app: FlowFabric, party: Party) -> None:
     run = await app.submit("double", 7)
     await party.begin()

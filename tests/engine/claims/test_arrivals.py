@@ -154,6 +154,7 @@ async def test_a_poll_finds_work_that_no_notice_has_named(start, monkeypatch):
     assert await ran(ff) == [1]
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_work_that_several_other_workers_have_reserved_is_left_to_them_and_checked_again(start):
     class Reserved(MemoryStore):

@@ -16,6 +16,7 @@ from tests.support.polling import until
 from tests.worker.stage import until_state
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("holder", "is_cached", "after_ms", "is_refused"),
     [

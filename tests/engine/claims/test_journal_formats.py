@@ -386,6 +386,7 @@ async def test_a_round_after_a_restart_needs_a_newer_worker(bed):
     assert [claim.journal_format for claim in await claims(bed, CURRENT)] == [5]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("use", [with_on_end, with_reply, with_step_limits])
 async def test_an_older_journal_that_uses_a_newer_feature_needs_a_newer_worker(bed, use):
     await resumed(bed, await begin(bed, FORMAT_4))

@@ -103,6 +103,7 @@ async def counted(bed, wanted):
     return sum(page.count for page in found)
 
 
+@pytest.mark.central
 async def test_open_executions_are_listed_and_counted_once_while_they_move(bed, moving):
     kind = (await bed.execution(moving[0])).execution_kind
     for wanted in (OPEN, Filter(open=True, kind=kind), Filter(open=True, version=0, since=1)):

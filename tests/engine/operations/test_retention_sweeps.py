@@ -202,6 +202,7 @@ async def test_a_failure_s_text_stays_in_the_log_exactly_as_long_as_its_run(ff, 
     assert [event["name"] for event in after[: len(before)]] == [event["name"] for event in before]
 
 
+@pytest.mark.central
 async def test_an_interrupted_removal_of_a_failure_erases_the_text_and_keeps_the_tags(ff, sim, monkeypatch):
     async def lose_connection(*_):
         raise ConnectionResetError

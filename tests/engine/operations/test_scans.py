@@ -157,6 +157,7 @@ async def test_a_scan_names_a_corrupt_record(bed):
         await bed.engine.execute(c.PreviewBulkArgs(act=c.BulkAct.CANCEL, filter=Filter(open=True)))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("minutes", [45, 60, 90, 720])
 async def test_a_series_is_the_sum_of_its_minutes_with_or_without_stored_totals(bed, minutes):
     start = bed.clock.now_ms - bed.clock.now_ms % DAY_MS - DAY_MS

@@ -80,6 +80,7 @@ async def test_every_run_gets_the_first_output(ff, sim, name):
     assert (type(first), later) == (kind, [first, first])
 
 
+@pytest.mark.central
 async def test_the_output_type_of_one_call_is_recorded_too(ff, sim):
     first, *later = await outputs_in_three_runs(ff, agent_for(str), output_type=file_ticket)
     assert (type(first), later) == (Ticket, [first, first])

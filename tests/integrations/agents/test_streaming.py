@@ -122,6 +122,7 @@ async def test_tokens_before_a_pause_are_stored_during_it(app, store):
         assert joined(await frames_of(run)) == ANSWER
 
 
+@pytest.mark.central
 async def test_the_model_is_read_no_further_than_one_full_frame_ahead_of_the_store(app, store):
     word = "\N{LOCK}" * (FRAME_CHARS_MAX // 4)
     words = iter([word] * 20 + [word * 9])
@@ -168,6 +169,7 @@ async def test_a_timeout_drops_the_waiting_text_so_that_none_follows_a_later_fra
         assert await frames_of(await app.submit(answer)) == [START, ("token", WORDS[0]), ("late", "")]
 
 
+@pytest.mark.central
 async def test_a_refused_frame_stops_a_request_whose_model_is_silent(app, store):
     has_stopped = asyncio.Event()
 

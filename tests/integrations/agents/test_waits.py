@@ -46,6 +46,7 @@ async def test_the_approvals_of_one_response_are_open_together_and_each_decides_
     assert sorted(calls) == ["agent 0", "agent 1", "pay b", "pay c"]
 
 
+@pytest.mark.central
 async def test_an_approver_may_edit_the_arguments_of_a_tool_call(ff, sim):
     calls = []
     run = await submit(ff, scripted(calls, ["pay a"]), approval={"editable": True})
@@ -184,6 +185,7 @@ async def test_a_long_call_is_shown_shortened_and_emitted_in_full(ff, sim, body)
     assert sent == [arguments["mail"]]
 
 
+@pytest.mark.central
 async def test_the_delay_before_another_request_is_a_durable_sleep(ff, sim):
     refusals = [ModelRateLimitError("any", "slow down", retry_after=3_600)]
 
@@ -197,6 +199,7 @@ async def test_the_delay_before_another_request_is_a_durable_sleep(ff, sim):
     assert await run.result() == "1:00:00"
 
 
+@pytest.mark.central
 async def test_a_job_at_the_provider_is_polled_without_a_worker_and_counted_once(ff, sim):
     polls, cancelled = [], []
 
@@ -253,6 +256,7 @@ async def test_an_external_event_is_asked_for_once_and_ends_its_wait(ff, sim, an
     assert len(asked) == 1
 
 
+@pytest.mark.central
 @on("http")
 async def test_a_resume_token_answers_only_its_own_wait(ff, sim):
     asked = []

@@ -171,6 +171,7 @@ async def test_a_row_shows_its_key_its_tags_and_its_end(client, ran):
     assert not re.search("traceparent|made-by-the-server", await read(client, "/ui/executions"))
 
 
+@pytest.mark.central
 async def test_a_search_finds_a_kind_tags_in_any_spelling_and_a_bare_uuid(client, ff, ran):
     run = await ran("send", "1", tags={"customer": "acme", "region": "eu", "urn:shop": "a:b"}, lock="any")
     flow = Flow("one")
@@ -234,6 +235,7 @@ async def test_failed_children_are_replayed_through_their_topmost_failed_ancesto
     assert "No failures" in await read(client, "/ui/")
 
 
+@pytest.mark.central
 async def test_parents_are_not_replayed_by_reason_if_that_would_drop_a_condition(client, ran):
     for _ in range(2):
         await ran("send_all", 1)
@@ -253,6 +255,7 @@ async def test_the_child_of_a_parent_that_has_completed_is_offered_by_itself(cli
     assert "No failures" in await read(client, "/ui/")
 
 
+@pytest.mark.central
 async def test_a_replay_of_children_and_other_runs_keeps_its_button_and_names_the_parents(client, ran):
     parent, _ = await ran("send_all", 0), await ran("send", "x")
     dialog = await read(client, "/ui/replay?state=failed&kind=send")
@@ -260,6 +263,7 @@ async def test_a_replay_of_children_and_other_runs_keeps_its_button_and_names_th
     assert link(dialog, "send_all") == address_of(parent)
 
 
+@pytest.mark.central
 async def test_a_dialog_that_would_change_nothing_says_why_and_has_no_button(client, ff, sim, ran):
     await ran("send_all", 0)
     await ran("hold", None)
@@ -311,6 +315,7 @@ async def test_the_log_says_who_did_what_and_folds_a_bulk_action(client, ff, sim
     assert "No operator has acted" in await read(client, f"/ui/log?execution={tagged[2].execution_id}")
 
 
+@pytest.mark.central
 async def test_the_log_continues_with_earlier_actions(client, ff, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.operator_log.ACTIONS_SHOWN", 2)
     for lane in "abc":
@@ -320,6 +325,7 @@ async def test_the_log_continues_with_earlier_actions(client, ff, monkeypatch):
     assert [re.findall(r"the lane (\w)", text(one)) for one in pages] == [["c", "b"], ["a"]]
 
 
+@pytest.mark.central
 async def test_a_lock_is_found_by_its_name_alone_with_holder_queue_and_state(client, sim, engine, ran):
     name = "cart/7 &ä"
     await ran("hold", "a lamp", lock=name)
@@ -339,6 +345,7 @@ async def test_a_lock_is_found_by_its_name_alone_with_holder_queue_and_state(cli
     assert "a lamp" in await read(client, f"{address}&ns=shop")
 
 
+@pytest.mark.central
 async def test_the_new_pages_need_the_role_read_and_show_nothing_of_another_namespace(client, ff, ran):
     await ff.create_budget("postage", hard={"cents": 100})
     run = await ran("hold", "a lamp", lock="door", budgets=["postage"])

@@ -597,6 +597,7 @@ async def test_only_an_admin_of_the_namespace_may_delete(client, ff, sim, ran):
     assert len(await stored(sim.engine)) == 2
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_waiver_shows_its_effect_as_text_and_may_be_sent_twice(client, ff):
     run, unfit = await held_runs(ff, MARKUP, "")

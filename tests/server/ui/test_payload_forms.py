@@ -335,6 +335,7 @@ class TestWithSeveralNamespaces:
                 )
             yield engine
 
+    @pytest.mark.central
     async def test_a_kind_that_both_have_needs_a_choice(self, client, engine):
         choices = [link for link in links(await client.get("/ui/start?kind=count")) if "kind=count&" in link]
         assert [re.findall(r"ns=(\w+)", link) for link in choices] == [["lab"], ["shop"]]
@@ -464,6 +465,7 @@ class TestWithCodecs:
         ]
         assert (first.input_payload, received) == (second.input_payload, [{"term": "lamp"}] * 2)
 
+    @pytest.mark.central
     async def test_an_encrypted_execution_takes_signals_and_answers(self, client, ff, sim, received):
         run = await waiting(ff, sim, "undeclared")
         await waiting(ff, sim, "ask")
@@ -478,6 +480,7 @@ class TestWithCodecs:
         assert (received[0], received[-1]) == (Payment(5), Payment(6))
 
 
+@pytest.mark.central
 async def test_the_inbox_does_not_report_a_repeated_answer_as_recorded(ff, sim, client):
     await waiting(ff, sim, "complaint")
     await sign_in(client, "operator")
@@ -507,6 +510,7 @@ class Grant:
     comment: str = ""
 
 
+@pytest.mark.central
 async def test_a_refusal_needs_none_of_the_required_fields_but_an_approval_does(ff, sim, client):
     @ff.handler
     async def grant(task: Task):

@@ -199,6 +199,7 @@ async def test_older_failures_show_whatever_the_period(client, sim, ran, broken)
     assert 'id="older-failures"' not in await read(client, "/ui/")
 
 
+@pytest.mark.central
 async def test_the_count_of_older_failures_is_capped(client, sim, ran, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.operations.counts.COUNT_MAX", 2)
     for _ in range(4):
@@ -226,6 +227,7 @@ async def test_a_run_that_will_be_retried_shows_its_state(client, ran):
         assert "delayed retrying" in text(await read(client, address))
 
 
+@pytest.mark.central
 async def test_stored_names_are_shown_in_the_pages_words(client, ran):
     await (await ran("book", "pay")).replay()
     await ran("order", False, delay=60)

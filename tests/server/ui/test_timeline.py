@@ -131,6 +131,7 @@ def failing(times):
 # Waits
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @everywhere
 async def test_a_wait_names_what_it_waits_for_and_keeps_its_length_once_it_is_over(start, visit, sim):
@@ -210,6 +211,7 @@ async def test_a_wait_without_a_call_has_the_explanation_as_its_row(ff, visit):
 # Steps
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_the_tries_of_a_step_share_a_row_across_attempts(start, visit, sim):
     charge = failing(4)
@@ -361,6 +363,7 @@ async def test_a_child_is_one_row_that_unfolds_into_its_timeline(start, visit, s
     assert "Input 1 Result 1" in (await visit(page["Child"].select)).selection
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_many_children_are_one_row_with_pages(ff, start, visit, sim, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.timeline.rows.MEMBERS_SHOWN", 10)
@@ -432,6 +435,7 @@ async def test_a_time_range_shows_only_its_calls(long_run, visit):
         assert 'role="alert"' in (await visit(f"{address_of(long_run)}?{query}")).markup
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_journal_beyond_the_bound_says_so_and_leads_to_its_earlier_calls(
     long_run, visit, monkeypatch

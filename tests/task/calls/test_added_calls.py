@@ -168,6 +168,7 @@ async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_d
         assert done == ["alert", "paid"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("codec", [None, Encrypt({"key": b"1" * 32})])
 async def test_unchanged_code_does_not_get_past_a_note_that_was_refused(codec):
     ff, done = FlowFabric("memory://", codec=codec), []
@@ -585,6 +586,7 @@ async def test_a_compensation_that_an_earlier_deployment_added_hides_no_recorded
         assert (await run.state(), sorted(done)) == ("cancelled", ["free", "refund"])
 
 
+@pytest.mark.central
 async def test_a_note_before_an_unreached_group_is_passed_before_a_sibling_s():
     async def body(task, ship, is_new):
         async def report():
@@ -607,6 +609,7 @@ async def test_a_note_before_an_unreached_group_is_passed_before_a_sibling_s():
     assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])
 
 
+@pytest.mark.central
 @everywhere
 async def test_a_sibling_s_retried_step_hides_no_compensation_of_the_failed_attempt(simulating):
     errors = [ConnectionError()]

@@ -163,6 +163,7 @@ async def test_the_id_of_a_withdrawn_question_answers_nothing(shop, sim):
     assert await shop.answer() == "Pay 200?"
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_deployed", [True, False])
 async def test_an_answer_that_nothing_has_used_does_not_count_for_a_new_text(shop, is_deployed):
     run = await shop.start(plainly)
@@ -255,6 +256,7 @@ async def test_a_question_with_the_time_is_not_asked_for_ever(shop, sim, is_depl
     assert await run.state() == "completed"
 
 
+@pytest.mark.central
 async def test_a_rollback_finds_its_compensations_behind_a_question_that_is_open_again(shop, sim):
     shop.error = ConnectionError()
     run = await shop.start(with_a_step_between)
@@ -292,6 +294,7 @@ async def test_another_try_of_a_step_asks_its_own_question(shop):
     assert ([await shop.answer(), await shop.answer()], shop.paid) == (["Pay 100?", "Pay 200?"], [200])
 
 
+@pytest.mark.central
 async def test_other_choices_are_another_question_in_a_plain_handler(ff, sim):
     @ff.handler
     def ship(task: SyncTask, carriers: list[str]) -> str:

@@ -301,6 +301,7 @@ async def test_a_plain_handler_with_a_version_has_children_too(sim):
     assert done == {2: 1, 3: 1, 4: 1}
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("body", "words"),
     [

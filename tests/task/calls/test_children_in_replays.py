@@ -297,6 +297,7 @@ async def test_a_failed_child_that_its_parent_has_given_up_does_not_run_again(sh
     assert (await run.state(), shop.did) == ("completed", ["ship"])
 
 
+@pytest.mark.central
 async def test_a_cleanup_after_the_failure_of_a_child_does_not_keep_a_replay_from_repairing_it(shop):
     charge = shop.charge()
 
@@ -314,6 +315,7 @@ async def test_a_cleanup_after_the_failure_of_a_child_does_not_keep_a_replay_fro
     assert (await run.state(), shop.did) == ("completed", ["charge", "charge"])
 
 
+@pytest.mark.central
 async def test_a_replay_continues_a_child_for_which_the_parent_has_stopped_waiting(shop):
     mail = shop.mail("mail")
 
@@ -370,6 +372,7 @@ async def test_a_fork_is_held_back_before_it_repeats_the_steps_of_a_child(shop, 
     assert shop.did.count("charge") == (2 if remedy == "fork earlier" else 1)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("fork_end", ["completed", "cancelled"])
 @pytest.mark.parametrize("has_compensation", [False, True])
 async def test_the_end_of_an_original_spares_the_children_of_a_completed_fork(
@@ -399,6 +402,7 @@ async def test_the_end_of_an_original_spares_the_children_of_a_completed_fork(
     assert shop.did == (["shared"] if fork_end == "completed" else [])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("child_is", ["open", "completed", "cancelled"])
 async def test_a_fork_cannot_cancel_an_open_child_of_its_original(shop, child_is):
     fee = shop.mail("fee")
@@ -465,6 +469,7 @@ async def failed_with_unread_signals(shop, count):
     return run
 
 
+@pytest.mark.central
 async def test_a_fork_is_refused_if_the_unread_signals_cannot_be_copied(shop, monkeypatch):
     monkeypatch.setattr(forks, "SIGNALS_COPIED_MAX", 1)
     run = await failed_with_unread_signals(shop, 2)

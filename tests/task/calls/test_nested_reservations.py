@@ -225,6 +225,7 @@ async def test_a_block_that_holds_nothing_scarce_may_wait_for_a_waiting_block(si
     assert await run.result() == "paid"
 
 
+@pytest.mark.central
 @waiting_policies
 async def test_blocks_do_not_wait_for_each_other_in_two_dimensions(sim, policy):
     def crossing(held, wanted):

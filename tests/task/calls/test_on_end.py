@@ -148,6 +148,7 @@ async def test_a_replay_finishes_a_failed_function_and_no_change_of_state_is_los
     assert await (await ff.submit(count)).result() == 3
 
 
+@pytest.mark.central
 async def test_a_cancellation_without_rollback_skips_the_rest_and_keeps_the_result(ff, sim, did):
     @ff.handler
     async def job(task: Task):
@@ -196,6 +197,7 @@ async def test_success_neither_awaits_nor_cancels_children(ff, sim, did, functio
     assert did == ["completed"]
 
 
+@pytest.mark.central
 async def test_an_ancestors_cancellation_reaches_past_a_child_that_is_ending(ff, sim, did):
     @ff.handler
     async def leaf(task: Task, name: str):
@@ -248,6 +250,7 @@ async def test_a_rerun_gives_a_function_the_handlers_last_values(ff, sim, did, m
     assert did == [5]
 
 
+@pytest.mark.central
 async def test_a_task_that_outlives_the_handler_starts_no_step(ff, sim, did):
     strays = []
 

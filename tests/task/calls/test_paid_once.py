@@ -319,6 +319,7 @@ async def test_a_step_that_a_stopping_worker_cuts_off_counts_as_reserved(ff, sim
     assert (paid, await counted(budget)) == ([60, 60], (160, 0))
 
 
+@pytest.mark.central
 async def test_a_block_that_a_deployment_puts_around_a_recorded_step_counts_nothing(ff, sim, paid):
     async def before(task):
         await task.step("ask", paid.pay, 60)
@@ -378,6 +379,7 @@ async def pay(task, paid, tokens, reserved=None):
         spent.settle(tokens=paid.pay(tokens))
 
 
+@pytest.mark.central
 async def test_a_block_without_steps_counts_in_each_run_and_only_a_new_attempt_is_refused(ff, sim, paid):
     async def body(task):
         await pay(task, paid, 60)
@@ -495,6 +497,7 @@ async def test_a_budget_cancels_only_for_spent_amounts_and_not_for_reserved_ones
     assert (len(paid), await counted(budget)) == (ends.count("completed") or 1, (sum(paid), 0))
 
 
+@pytest.mark.central
 async def test_a_block_does_not_wait_for_the_block_around_it(ff, sim, paid):
     async def body(task):
         async with task.reserve(tokens=60):
@@ -518,6 +521,7 @@ async def test_the_step_that_pauses_a_run_does_not_keep_its_question_from_being_
     assert (len(mails), paid, await run.state()) == (1, [60], "rate_limited")
 
 
+@pytest.mark.central
 async def test_a_timed_out_thread_counts_its_usage_while_the_run_is_suspended(tmp_path):
     ff, answered, reported = FlowFabric(f"sqlite:///{tmp_path}/runs.db"), threading.Event(), threading.Event()
 

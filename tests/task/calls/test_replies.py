@@ -102,6 +102,7 @@ async def test_a_reply_or_a_note_wakes_only_the_handler_that_waits_for_it(ff, si
         assert not (await audit(sim.engine)).violations
 
 
+@pytest.mark.central
 def test_the_sync_api_has_the_same_calls():
     ff = sync.FlowFabric("memory://")
     ff.handler(cart_in_thread)
@@ -119,6 +120,7 @@ def test_the_sync_api_has_the_same_calls():
         assert ff.submit(customer).result() == [{"items": ["lamp"]}, 1]
 
 
+@pytest.mark.central
 async def test_an_early_request_with_a_wrong_payload_is_declined(ff, sim):
     with pytest.raises(RequestDeclined, match="payload is invalid"):
         await (await ff.submit("cart", delay=60)).ask("add", 3)
@@ -192,6 +194,7 @@ async def test_waiting_callers_read_nothing_until_their_own_reply(monkeypatch):
     assert 100 <= reads.count("ReadReplyArgs") <= 200
 
 
+@pytest.mark.central
 async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
     roles = Role.SIGNAL, Role.READ
     tokens = tuple(entry_for(f"token-to-{role}", role, (role,), ff.namespace) for role in roles)
@@ -215,6 +218,7 @@ async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
     service.close()
 
 
+@pytest.mark.central
 async def test_a_handler_waits_for_many_replies_at_once():
     ff = FlowFabric("memory://")
 

@@ -107,6 +107,7 @@ async def test_a_round_stores_its_state_and_keeps_the_lock(ff, sim, states):
     assert not await sim.engine.store.list_keys("lock_state/")
 
 
+@pytest.mark.central
 async def test_a_reply_is_kept_for_one_further_round_and_its_key_for_another_day(ff, sim):
     run = await ff.submit("chat", [])
     for _ in range(2):
@@ -140,6 +141,7 @@ async def test_no_crash_changes_the_rounds(ff):
     assert {crash.result async for crash in crash_at_each_step(ff, job, 2)} == {3}
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("act", ["cancel", "cancel at once", "deadline", "pause"])
 async def test_a_request_during_on_end_applies_to_the_next_round(ff, sim, act):
     seen = []
@@ -162,6 +164,7 @@ async def test_a_request_during_on_end_applies_to_the_next_round(ff, sim, act):
     assert (await run.state(), seen) == (state, [0] if act in ("cancel at once", "pause") else [0, "ended"])
 
 
+@pytest.mark.central
 async def test_a_replay_and_a_fork_apply_to_the_current_round(ff, sim):
     keys = []
 
@@ -200,6 +203,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.central
 @on("memory", "http")
 @pytest.mark.parametrize(("body", "cause"), REFUSED)
 async def test_a_refusal_can_be_caught_and_is_the_same_in_a_rerun(ff, sim, body, cause):
@@ -283,6 +287,7 @@ async def test_the_limit_of_signals_counts_each_round(ff, sim):
     assert [await run.ask("say", "a") for _ in range(5)] == list(range(5))
 
 
+@pytest.mark.central
 @everywhere
 async def test_the_records_do_not_grow_with_the_rounds(ff, sim):
     failed, counts = [], []
@@ -314,6 +319,7 @@ async def test_the_records_do_not_grow_with_the_rounds(ff, sim):
     assert await run.result() == "kept"
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("work_s", "outcome"), [(1, "['a']"), (100, "still handling a signal")])
 async def test_an_idle_listener_is_cancelled_and_a_busy_one_refuses_the_restart(ff, sim, work_s, outcome):
     @ff.handler
@@ -337,6 +343,7 @@ async def test_an_idle_listener_is_cancelled_and_a_busy_one_refuses_the_restart(
     assert outcome in (view.failure_reason or str(await run.result()))
 
 
+@pytest.mark.central
 async def test_a_replay_frees_only_the_keys_of_the_signals_that_it_discards(ff, sim):
     failed = []
 
@@ -358,6 +365,7 @@ async def test_a_replay_frees_only_the_keys_of_the_signals_that_it_discards(ff, 
     assert (await run.result(), sorted(await run.notes())) == ("acb", list("abcd"))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("cause", ["flow", "budget"])
 async def test_a_flow_and_a_budget_cancel_a_run_between_rounds(ff, sim, cause):
     await ff.create_budget("money", hard={"cents": 5}, on_hard_limit="cancel")
@@ -378,6 +386,7 @@ async def test_a_flow_and_a_budget_cancel_a_run_between_rounds(ff, sim, cause):
     assert await run.member(member).state() == "cancelled"
 
 
+@pytest.mark.central
 async def test_a_replay_finishes_on_end_and_restarts_with_the_stored_state(ff, sim):
     failed = []
 

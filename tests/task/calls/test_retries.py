@@ -53,6 +53,7 @@ async def test_the_wait_doubles_up_to_a_minute(ff):
     assert provider.seconds == [0, 1, 3, 7, 15, 31, 63, 123, 183]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("error", "second"),
     [

@@ -122,6 +122,7 @@ async def test_a_dropped_run_cannot_continue_from_steps_that_its_fork_has_undone
     assert (bank.count("charge"), bank.count("refund")) == (2, 2)
 
 
+@pytest.mark.central
 async def test_a_fork_whose_original_is_rolled_back_while_it_is_copied_does_not_go_on(
     ff, sim, bank, monkeypatch
 ):

@@ -632,6 +632,7 @@ def test_a_plain_handler_journals_the_calls_of_a_blocking_app():
     assert done == {2: 1, 3: 1}
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("count", "state"), [(1, "waiting_children"), (2, "active")])
 async def test_a_plain_handler_may_call_from_an_event_loop_of_its_own(ff, simulating, count, state):
     async def submit_and_wait():
@@ -698,6 +699,7 @@ def old_release(monkeypatch):
     return monkeypatch
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("end", ["completed", "cancelled"])
 async def test_an_execution_of_an_earlier_release_goes_on_and_rolls_back(ff, sim, old_release, end):
     async def body(task):

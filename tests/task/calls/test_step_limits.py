@@ -33,7 +33,7 @@ async def journal_of(sim, run):
     return (await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id, with_order=True))).entries
 
 
-@pytest.mark.essential
+@pytest.mark.central
 @pytest.mark.parametrize("level", ["step", "handler"])
 @pytest.mark.parametrize(
     ("error", "options", "calls"),
@@ -166,6 +166,7 @@ async def test_a_steps_own_timeout_has_a_category(ff, sim, did, option, calls):
     assert len(did) == calls
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("given", [["timeout"], "busy", OSError, [3]])
 def test_a_handler_refuses_an_invalid_list(ff, given):
     with pytest.raises(errors.InvalidInput, match="give_up_on"):
@@ -225,6 +226,7 @@ async def test_the_last_error_passes_the_codecs(simulating):
         assert CLASSIFIED not in repr(await store.load(await store.list_keys("journal/")))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_paid", [True, False])
 async def test_a_late_worker_uses_the_signal_that_came_before_the_deadline(ff, sim, is_paid):
     @ff.handler

@@ -138,6 +138,7 @@ async def test_every_entry_stores_the_role_that_its_name_had_in_format_3(ff, sim
     assert [entry.role for entry in entries] == [roles.role_of(replace(entry, role="")) for entry in entries]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("role", "error"), [("sleep", errors.InvalidInput), ("failure", errors.JournalMismatch)]
 )

@@ -110,6 +110,7 @@ def sources():
 both = pytest.mark.parametrize("read", [of_call, of_compensation])
 
 
+@pytest.mark.central
 @both
 @pytest.mark.parametrize("name", MAKERS)
 def test_only_equal_values_have_equal_digests(read, name):

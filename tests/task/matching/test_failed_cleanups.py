@@ -128,6 +128,7 @@ async def test_equal_cleanups_in_a_loop_keep_their_results(ff, sim):
     assert await (await ff.submit(batch)).result() == [0, 1, 2, 3]
 
 
+@pytest.mark.central
 async def test_a_fallback_after_a_handled_failure_keeps_its_record(ff, sim, did):
     later = failing(1)
 

@@ -18,6 +18,7 @@ async def in_children(task, did, customers):
     await task.map("charge", customers)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("charge_all", [in_steps, in_children])
 async def test_an_encrypted_run_with_swapped_arguments_is_held_back(did, charge_all):
     ff, customers = FlowFabric(codec=Encrypt({"k1": b"k" * 32})), ["ana", "bo"]

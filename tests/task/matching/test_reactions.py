@@ -598,6 +598,7 @@ def append_line(path, text):
         file.write(text)
 
 
+@pytest.mark.central
 async def test_an_equal_step_without_a_result_may_come_at_an_earlier_item(ff, sim, tmp_path):
     check, path = check_failing_once("a"), tmp_path / "invoices"
 

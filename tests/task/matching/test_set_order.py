@@ -183,6 +183,7 @@ async def test_encrypted_picks_are_compared_too(use, state):
         assert await (await after_another_process(ff, sim, handler)).state() == state
 
 
+@pytest.mark.central
 async def test_a_reworded_text_that_names_an_item_continues(ff, sim):
     texts = iter(["Ask ann.", *["Please ask bob."] * 9])
     handler = declare(ff, SOURCES["step"], lambda task, _people: task.step("ask", ignore, next(texts)))
@@ -202,6 +203,7 @@ async def test_a_number_that_a_set_also_has_may_change(ff, sim):
     assert await (await after_another_process(ff, sim, handler)).state() == "completed"
 
 
+@pytest.mark.central
 async def test_a_pick_is_noticed_after_many_calls_whose_arguments_change(ff, sim):
     def accounts() -> set[str]:
         return {f"account {number}" for number in range(1_000)}
@@ -228,6 +230,7 @@ async def test_a_process_searches_only_once_for_each_changed_call(ff, sim, did, 
     assert did == sorted(order)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_concerned", [False, True])
 async def test_another_pick_holds_back_only_a_rollback_that_it_concerns(ff, sim, did, is_concerned):
     @ff.handler(resident=False)

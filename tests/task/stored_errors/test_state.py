@@ -149,6 +149,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
 def test_an_attribute_and_an_argument_keep_their_value_and_type(value):
     assert failure_of(Carrier(value=value)).lost == ()

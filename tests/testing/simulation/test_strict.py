@@ -51,6 +51,7 @@ async def error(task, is_first):
     assert is_first
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("body", "words"),
     [

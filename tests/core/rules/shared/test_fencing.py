@@ -8,7 +8,6 @@ from flowfabric.contracts.journal import CompensationState
 from tests.core import requests
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("report", [requests.complete, requests.fail, requests.hold_back])
 def test_a_cancelled_handler_cannot_end_its_run_before_the_rollback(book, report):
     execution_id, fence = book.start()

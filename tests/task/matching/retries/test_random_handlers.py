@@ -13,7 +13,7 @@ from flowfabric import Task
 from tests.task.matching.retries.programs import clock, world
 from tests.worker.reruns import why
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 SEEDS = range(int(os.environ.get("RETRY_SEEDS", "30")))
 

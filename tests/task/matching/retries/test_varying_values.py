@@ -118,6 +118,7 @@ async def test_a_setting_that_is_corrected_later_repeats_no_cleanup(sim, start, 
     assert did == ["release", "job", "after"]
 
 
+@pytest.mark.central
 @SHAPES
 @cases("is_early", {"read after the failure": False, "read before it": True})
 async def test_the_recorded_time_repeats_no_call(finish, did, shape, is_early):
