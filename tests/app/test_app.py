@@ -169,8 +169,6 @@ async def test_a_run_of_a_stopped_app_says_that_it_is_stopped() -> None:
         await run.state()
 
 
-@pytest.mark.central
-@pytest.mark.slow
 async def test_a_worker_returns_when_it_is_signalled() -> None:
     app = FlowFabric("memory://")
     greeting = app.handler(greet)

@@ -18,8 +18,6 @@ from tests.app.clients import explain
 from tests.support.polling import until
 from tests.support.simulations import on
 
-pytestmark = pytest.mark.slow
-
 LARGE = "x" * 2_000
 
 
@@ -144,6 +142,7 @@ async def test_a_stalled_bucket_with_no_thread_left_stops_no_other_run(bucket, m
         assert [await run.result(60) for run in stalled] == [LARGE] * 3
 
 
+@pytest.mark.slow
 async def test_a_lease_is_renewed_while_its_input_is_read_and_the_worker_can_stop(ff, bucket):
     bucket.answers.clear()
     async with ff:
@@ -159,6 +158,7 @@ async def test_a_lease_is_renewed_while_its_input_is_read_and_the_worker_can_sto
             assert await run.result(60) == LARGE
 
 
+@pytest.mark.slow
 async def test_codecs_and_sweeps_need_no_thread_of_the_default_pool(ff, bucket):
     loop, release = asyncio.get_running_loop(), threading.Event()
     loop.set_default_executor(ThreadPoolExecutor(1))
@@ -279,6 +279,7 @@ async def failed_input(ff):
     return (await ff.run(ff._codecs.offload.failed_run).view()).input.decode("latin-1").strip('"')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [flow_result, run_result, state, step_result, failed_input])
 async def test_a_value_whose_blob_is_missing_for_a_while_is_not_journalled_without_it(sim, ff, bucket, read):
     @ff.handler(retries=0)
@@ -296,7 +297,6 @@ async def test_a_value_whose_blob_is_missing_for_a_while_is_not_journalled_witho
     assert await run.result() == LARGE
 
 
-@pytest.mark.central
 async def test_a_sync_handlers_step_outlasts_an_outage(sim, ff, bucket, impatient):
     @ff.handler(retries=0)
     def main(task: SyncTask) -> str:
@@ -317,6 +317,7 @@ async def test_a_run_whose_input_was_never_read_is_bound_to_no_version(sim, ff, 
     assert (await ff.engine.execute(ReadNextClaimArgs(execution_id=run.execution_id))).version == 0
 
 
+@pytest.mark.slow
 async def test_a_short_outage_repeats_no_running_step(sim, ff, bucket, monkeypatch):
     monkeypatch.setattr(leased_engine, "CODEC_PATIENCE_S", 600)
     tries = []
@@ -378,7 +379,6 @@ async def test_a_value_that_a_codec_refuses_is_no_outage(sim, ff, bucket, call):
         await (await ff.submit(main)).result()
 
 
-@pytest.mark.central
 async def test_a_handler_is_held_back_while_a_blob_of_a_flows_result_is_missing(sim, ff, bucket):
     @ff.handler(retries=0)
     async def main(task: Task) -> str:
@@ -411,7 +411,6 @@ async def test_a_reason_is_withheld_whatever_its_message_begins_with(sim, ff):
     assert ("Held back" in sentence, "hush" in sentence) == (True, False)
 
 
-@pytest.mark.central
 async def test_a_submitter_gets_a_retryable_error_in_an_outage(sim, ff, bucket):
     bucket.write_errors.append(error := OSError("down"))
     with pytest.raises(errors.CodecUnavailable, match="offload") as raised:
@@ -419,7 +418,6 @@ async def test_a_submitter_gets_a_retryable_error_in_an_outage(sim, ff, bucket):
     assert (raised.value.__cause__, await ff.runs().count()) == (error, 0)
 
 
-@pytest.mark.central
 async def test_a_sweep_reports_an_outage_of_its_bucket(sim, bucket, monkeypatch):
     def names():
         raise OSError("down")

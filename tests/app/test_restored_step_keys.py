@@ -10,8 +10,6 @@ from flowfabric.testing import simulate
 from tests.engine.losses import losing
 from tests.support.simulations import START
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(params=[None, Encrypt({"one": bytes(32)})], ids=["plain", "encrypted"])
 def ff(request):
@@ -145,6 +143,7 @@ async def test_only_a_run_that_can_be_merged_into_has_new_step_keys(ff, sim, cha
     assert [what for _, what in first & second] == ["attached"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("later", "shared"), [([8, 0], 6), ([0, 16], 0)], ids=["reordered", "other"])
 async def test_step_keys_depend_on_the_items_of_a_set_and_not_on_their_order(ff, sim, charges, later, shared):
     sets = [set(later), {0} | {8}]

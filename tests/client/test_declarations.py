@@ -291,6 +291,7 @@ async def test_a_flow_loads_the_declared_lanes_of_all_its_members_together(apps)
     assert web.engine.store.calls == Counter(load=2, commit=1)
 
 
+@pytest.mark.central
 async def test_explicit_options_win_also_where_they_equal_the_defaults(apps):
     ff, web = apps
     await publish(ff)
@@ -299,6 +300,7 @@ async def test_explicit_options_win_also_where_they_equal_the_defaults(apps):
     assert (await options_of(ff, run.execution_id))[:3] == ("default", 0, ("tpu",))
 
 
+@pytest.mark.central
 async def test_a_declaration_counts_in_its_own_namespace_only(apps):
     ff, _ = apps
     await publish(ff)
@@ -307,6 +309,7 @@ async def test_a_declaration_counts_in_its_own_namespace_only(apps):
         assert await other.declarations() == []
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_key_finds_the_same_run_by_name_and_with_the_handler(apps, order):
     await publish(apps[0])
@@ -329,6 +332,7 @@ async def test_a_worker_leaves_a_kind_alone_whose_capability_it_lacks(apps):
         assert await ff.run(early.execution_id).result(30) == 2
 
 
+@pytest.mark.central
 async def test_a_signal_for_a_run_older_than_its_declaration_is_retried_and_then_kept(apps):
     ff, web = apps
     run = await web.submit("fulfil", GOOD)
@@ -374,6 +378,7 @@ async def test_a_forks_new_input_is_checked_and_forks_and_replays_keep_their_opt
         assert (one.lane_id, one.capabilities) == ("heavy", ("gpu",))
 
 
+@pytest.mark.central
 async def test_a_schedule_by_name_follows_deployments_and_stays_the_same_schedule(apps):
     ff, web = apps
     await web.create_schedule(
@@ -426,6 +431,7 @@ async def test_a_withdrawn_canary_does_not_return_while_the_other_workers_restar
             assert [one.lane for one in await web.declarations() if one.is_current] == ["default"]
 
 
+@pytest.mark.central
 async def test_a_schedule_for_workers_that_come_later_does_not_stop_an_app_from_starting():
     store = MemoryStore()
     web = FlowFabric(store=store)

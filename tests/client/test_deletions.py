@@ -79,7 +79,6 @@ async def traces(sim, marker=MARKER):
     return [item for item in items if marker in repr(item)]
 
 
-@pytest.mark.slow
 @everywhere
 async def test_nothing_of_a_deleted_run_is_left_and_other_runs_are_untouched(ff, sim):
     run, other = await asyncio.gather(order(ff, MARKER, key_window=math.inf), order(ff, "Musterfrau"))
@@ -244,7 +243,6 @@ async def test_a_key_that_has_joined_a_run_without_a_policy_is_freed(ff, sim, wa
     assert await traces(sim) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("interrupted", ["_free_keys", "_mark_and_finish", "remove_all"])
 async def test_an_interrupted_deletion_is_finished_in_the_background(ff, sim, monkeypatch, interrupted):
     run, flow = await order(ff, MARKER), Flow("flow")

@@ -10,8 +10,6 @@ from flowfabric import FlowFabric, Task, errors
 from flowfabric.contracts import ExplainExecutionArgs
 from tests.support.simulations import START, everywhere
 
-pytestmark = pytest.mark.slow
-
 NAMES = [key + number for number in "012345" for key in "ab"]
 
 
@@ -68,6 +66,7 @@ async def test_the_window_of_a_key_counts_from_the_end(ff, sim, window, later, i
     assert (await ff.submit("nap", idempotency_key="k", key_window=window)).duplicate == is_found
 
 
+@pytest.mark.slow
 async def test_members_of_a_flow_keep_that_order(ff, seen, sim):
     await ff.create_quota("q", max_concurrent=1)
     flow = ff.flow("all")
@@ -78,6 +77,7 @@ async def test_members_of_a_flow_keep_that_order(ff, seen, sim):
     assert_one_at_a_time_in_order(seen)
 
 
+@pytest.mark.slow
 async def test_children_keep_that_order(ff, seen, sim):
     @ff.handler
     async def parent(task: Task) -> None:
@@ -97,6 +97,7 @@ async def test_priority_comes_before_submission(ff, seen, sim):
     assert seen[::2] == ["a0", "a2", "a1"]
 
 
+@pytest.mark.slow
 async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_other(ff, seen, sim):
     await ff.create_quota("q", max_requests=1)
     await ff.pause_lane("default")
@@ -107,7 +108,6 @@ async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_
     assert set(seen) == {"a", "b"}
 
 
-@pytest.mark.central
 async def test_an_execution_that_resumes_needs_a_slot_but_no_room_in_the_rate_window(ff, sim):
     @ff.handler(quota="q", quota_key=lambda _: 7)
     async def nap(task: Task) -> float:

@@ -83,7 +83,6 @@ async def test_catch_up_decides_about_ticks_that_are_over_a_minute_late(
     assert named == (await schedule.view()).missed == 3 - len(times)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("when", "days"), [(Cron("* * * * *", catch_up="all"), 8), (Every(60, catch_up="all"), 3_000)]
 )
@@ -353,7 +352,6 @@ async def test_a_backfill_runs_the_times_of_a_deleted_schedule_again_once_they_h
     assert begun == [(1, 1), (2, 2), (1, 2.25), (2, 2.5)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("hours", "cancelled"), [(0.25, 0), (99, 3)])
 async def test_cancel_skips_no_missed_time_and_gives_each_a_full_period(ff, sim, begun, hours, cancelled):
     await ff.create_schedule("s", Every(HOUR, overlap="cancel", catch_up="all"), "sweep", hours)

@@ -140,8 +140,6 @@ def test_a_schema_that_is_none_or_never_ends_refuses_nothing(schema):
     assert payload_misfit(schema, b'{"cents":1}', "json") is None
 
 
-@pytest.mark.central
-@pytest.mark.slow
 def test_a_payload_that_takes_long_to_compare_is_left_to_the_reader():
     many = json.dumps([1] * STEPS_MAX + ["x"]).encode()
     assert payload_misfit(schema_of(list[int]), many, "json") is None

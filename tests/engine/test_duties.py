@@ -147,6 +147,7 @@ async def test_a_duty_with_a_grace_waits_for_it(bed):
     assert await sweep(bed.engine, settler) == 1
 
 
+@pytest.mark.central
 @pytest.mark.realtime
 @pytest.mark.scenario("TIME-002")
 async def test_with_all_scanners_running_a_delay_ends_in_time():
@@ -167,6 +168,7 @@ async def test_with_all_scanners_running_a_delay_ends_in_time():
         assert all(scanners.cycles.values())
 
 
+@pytest.mark.central
 @pytest.mark.realtime
 @pytest.mark.scenario("RECLAIM-015")
 async def test_with_all_scanners_running_a_lost_lease_is_marked():
@@ -184,6 +186,7 @@ async def test_with_all_scanners_running_a_lost_lease_is_marked():
         await scanners.stop()
 
 
+@pytest.mark.central
 @pytest.mark.realtime
 @pytest.mark.parametrize("fault", [errors.StoreUnreachable, ZeroDivisionError])
 async def test_scanners_go_on_after_the_store_has_failed(monkeypatch, fault):

@@ -13,8 +13,6 @@ from flowfabric.codec import Encrypt
 from flowfabric.errors import IdempotencyConflict
 from flowfabric.testing import simulate
 
-pytestmark = pytest.mark.slow
-
 LIBRARIES = {
     "dataclass": ((), dataclasses.dataclass, lambda: dataclasses.field(default_factory=list)),
     "pydantic": ((pydantic.BaseModel,), lambda kind: kind, lambda: pydantic.Field(default_factory=list)),

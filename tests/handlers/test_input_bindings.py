@@ -19,8 +19,6 @@ from flowfabric.testing import simulate
 from tests.campaigns.submissions.interfaces import Interfaces, Refused
 from tests.server.ui.html_forms import open_form
 
-pytestmark = pytest.mark.slow
-
 HELD = None
 NAMED = {"user": "u7", "channel": "sms"}
 NOON = datetime(2026, 6, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
@@ -288,7 +286,6 @@ async def test_a_key_finds_arguments_by_name_after_a_default_is_added(before):
                 assert (await ff.submit("notify", NAMED, idempotency_key=key)).duplicate
 
 
-@pytest.mark.central
 async def test_documents_and_commands_can_name_arguments_that_could_be_the_first():
     calls, call, text = [], {"kind": "notify", "arguments": NAMED}, json.dumps(NAMED)
     async with deployed(app("user, channel='mail'", calls)) as at:
@@ -335,7 +332,6 @@ async def test_the_page_starts_a_run_with_optional_arguments(first, fields, valu
     assert calls == [{"to": value, "channel": channel, "dry_run": True} for channel in ("mail", "sms")]
 
 
-@pytest.mark.central
 async def test_the_page_corrects_an_optional_argument_and_keeps_the_first():
     calls = []
     async with deployed(app("day: datetime, channel: str = 'mail'", calls)) as at:

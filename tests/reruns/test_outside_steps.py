@@ -14,8 +14,6 @@ from flowfabric.reruns.ordering.permits import advance_permit
 from tests.worker.reruns import HOUR, app_of, begin
 from tests.worker.stage import working
 
-pytestmark = pytest.mark.slow
-
 SOON = 20
 """Seconds. It is less than a re-run waits for a missing call."""
 
@@ -176,6 +174,7 @@ async def test_a_generator_that_is_closed_beside_the_next_step(ff, sim, did):
     assert did == ["close"]
 
 
+@pytest.mark.slow
 async def test_the_clock_reads_the_same_after_many_frames(ff, sim, did):
     @ff.handler
     async def export(task: Task):
@@ -188,7 +187,6 @@ async def test_the_clock_reads_the_same_after_many_frames(ff, sim, did):
     assert did == [did[0]] * 2
 
 
-@pytest.mark.central
 async def test_a_task_that_outlives_its_run_can_submit_and_wait(ff, sim, did):
     outbox, senders = asyncio.Queue(), []
 

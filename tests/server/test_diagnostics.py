@@ -184,7 +184,6 @@ async def test_no_route_shows_a_secret_that_an_earlier_release_has_stored(ff, si
         assert any("marker" in text for key, text in seen.items() if key.startswith(start)), start
 
 
-@pytest.mark.slow
 def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
     values = {"continuation_metadata_pointer", "cursor", "description", "full_name", "lineage"}
     values |= {"payload", "question", "settings"}
@@ -505,7 +504,6 @@ async def test_batches_schedules_forks_and_replays_show_no_password(ff, sim):
     assert all("marker" in seen[f"/v1/runs/{quote(one)}"] for one in ids)
 
 
-@pytest.mark.slow
 @everywhere
 async def test_a_logged_credential_is_stored_masked_in_each_notation(ff, sim):
     @ff.handler

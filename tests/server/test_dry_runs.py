@@ -43,7 +43,6 @@ async def check(app, sim, run, role):
 
 
 @pytest.mark.central
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "step", "result", "part"),
     [

@@ -53,7 +53,6 @@ async def fail(*_):
     raise errors.StoreUnreachable
 
 
-@pytest.mark.slow
 async def test_every_run_is_exported_once_with_few_loads():
     store = RecordingStore(MemoryStore())
     async with Engine(store) as engine, client_of(engine) as client:

@@ -62,6 +62,7 @@ async def test_a_typing_error_cancels_nothing(client, wrong):
     assert (await seen(client, "/v1/view/executions", state="waiting"))["total_returned"] == 1
 
 
+@pytest.mark.central
 @pytest.mark.realtime
 async def test_changes_are_streamed_with_pauses(client, service, monkeypatch):
     monkeypatch.setattr(changes, "PAUSE_S", 0.1)

@@ -42,11 +42,13 @@ async def followed(tmp_path, monkeypatch):
     await asyncio.gather(watch, return_exceptions=True)
 
 
+@pytest.mark.central
 async def test_a_change_is_applied_and_the_token_of_the_environment_stays(followed) -> None:
     followed.path.write_text(text_of("ana", "eve"))
     await until(lambda: followed.names() == ["ana", "eve", "fixed"])
 
 
+@pytest.mark.central
 async def test_a_link_that_is_moved_is_followed(followed, tmp_path) -> None:
     (tmp_path / "new.toml").write_text(text_of("eve"))
     (tmp_path / "link").symlink_to(tmp_path / "new.toml")
@@ -73,6 +75,7 @@ async def test_a_signal_does_not_wait_for_the_next_poll(followed, monkeypatch, c
         await until(lambda count=count: caplog.text.count("reloaded 2 token(s)") == count)
 
 
+@pytest.mark.central
 async def test_a_grant_ends_with_its_session_and_outlasts_other_changes(monkeypatch) -> None:
     tokens, session = Tokens([FIXED]), Grant(FIXED, ends_at=1_000)
     monkeypatch.setattr(auth, "wall_clock_ms", lambda: 999)

@@ -9,7 +9,6 @@ from tests.contracts.typed import DURATIONS, REFUSED_TIMES, STATE_NAMES, TIMES
 LISTS = ["/v1/view/executions", "/ui/executions"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", LISTS)
 async def test_every_name_of_a_state_selects_that_state(client, path):
     await client.post("/v1/runs", json={"kind": "mail", "input": "the waiting one"})
@@ -24,7 +23,6 @@ async def test_a_bulk_filter_takes_the_pages_word_for_a_state(client):
     assert started.json()["filter"] == {"state": "active"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", [*LISTS, "/v1/view/kinds", "/v1/view/reasons", "/ui/kinds", "/ui/"])
 async def test_since_takes_durations_and_times_and_refuses_ambiguous_ones(client, path):
     for text in (*DURATIONS, *TIMES):

@@ -6,8 +6,6 @@ import pytest
 
 from flowfabric import Fatal, FlowFabric, Retry, RunCancelled, Task
 
-pytestmark = pytest.mark.slow
-
 
 def failing_once():
     failures = [ConnectionError()]
@@ -77,6 +75,7 @@ async def test_a_withdrawn_question_is_asked_again_by_the_next_attempt(ff, sim):
     assert await run.result() is True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["connect", "approval"])
 async def test_a_fork_from_before_a_decision_notifies_again(ff, sim, step):
     asked = []
@@ -120,6 +119,7 @@ async def test_a_rollback_takes_the_way_of_the_last_attempt(ff, sim, kind, retri
     assert undone == ["order" if retries else "alarm"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 55])
 async def test_the_concurrency_of_a_map_holds_no_rollback_back(ff, sim, after):
     @ff.handler
@@ -164,7 +164,6 @@ async def test_a_late_worker_orders_the_failure_of_a_child_and_a_timer(ff, sim, 
     assert await run.result() == winner
 
 
-@pytest.mark.central
 async def test_a_loser_does_not_get_its_own_cancellation_as_results(ff, sim):
     results = []
 

@@ -18,8 +18,6 @@ from flowfabric.errors import ExecutionNotFound
 from tests.app.clients import stranger
 from tests.support.simulations import everywhere, exact_instants
 
-pytestmark = pytest.mark.slow
-
 DAY = 86_400
 both = pytest.mark.parametrize("overlap", [Batch(9, within=5), Debounce(5)], ids=["batch", "debounce"])
 
@@ -141,7 +139,6 @@ async def test_only_similar_deadlines_share_a_run_which_has_the_earliest(ff, sim
     assert await first.state() == "expired"
 
 
-@pytest.mark.central
 async def test_relative_deadlines_share_a_batch_behind_a_busy_lock_for_half_their_time(ff, sim):
     @ff.handler(lock="a", overlap=Batch(9, within=1))
     async def slow(task: Task, items: list) -> None:
@@ -155,7 +152,6 @@ async def test_relative_deadlines_share_a_batch_behind_a_busy_lock_for_half_thei
     assert duplicates == [[False, False], [True, True], [True, True], [False, True]]
 
 
-@pytest.mark.central
 async def test_an_item_does_not_postpone_a_batch_beyond_its_deadline(ff, sim):
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)
     runs = [await ff.submit(handler, [delay], delay=delay, deadline=delay + 2) for delay in (60, 63)]
@@ -226,7 +222,6 @@ async def test_each_key_keeps_its_own_window(ff, simulating, overlap):
             assert set(await bound_keys()) == set(["short", "first", "usual", "long"][expired:])
 
 
-@pytest.mark.central
 async def test_a_key_whose_window_has_ended_can_be_used_with_a_longer_one(ff, sim):
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)
     await ff.submit(handler, [1])
@@ -243,7 +238,6 @@ async def test_a_deletion_frees_every_key(ff, sim):
         await runs[0].delete()
 
 
-@pytest.mark.central
 async def test_too_many_windows_open_the_next_run(ff, sim, monkeypatch):
     monkeypatch.setattr(merges, "KEY_WINDOWS_MAX", 2)
     handler = ff.handler(lock="a", overlap=Batch(9, within=5))(echo)

@@ -220,7 +220,6 @@ async def test_merged_submitters_share_the_first_ones_tags_and_the_outcome(ff, s
     assert not (await ff.submit(refuse, ["d"])).duplicate
 
 
-@pytest.mark.slow
 @everywhere
 async def test_items_that_race_with_the_claim_are_handled_exactly_once(ff, simulating):
     handled = []
@@ -464,7 +463,6 @@ async def test_a_submissions_lock_function_that_returns_none_leaves_the_handlers
     assert await results(runs) == [1, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overlap", ["skip", Debounce(5), Batch(9, within=5)], ids=str)
 async def test_a_detached_child_is_retained_until_all_its_submitters_have_ended(ff, sim, overlap):
     @ff.handler(lock="a", overlap=overlap)

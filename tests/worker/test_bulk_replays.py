@@ -12,8 +12,6 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
 from tests.support.simulations import everywhere
 
-pytestmark = pytest.mark.slow
-
 HOUR = timedelta(hours=1)
 
 
@@ -161,6 +159,7 @@ async def test_a_bulk_replay_gives_members_the_new_results_of_their_upstreams(
     assert await run.member("last").result() == 2
 
 
+@pytest.mark.slow
 async def test_a_bulk_replay_waits_while_upstream_members_exceed_its_limit(ff, sim):
     @ff.handler
     async def work() -> None: ...

@@ -50,7 +50,6 @@ async def test_a_late_turn_reads_as_many_entries_as_an_early_one(simulating):
     assert await entries_read_by_turn(simulating, "re-run") == [1, 3, 3, 3, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("style", ["resident", "sync"])
 async def test_a_late_turn_of_a_resident_or_sync_handler_reads_as_many_entries_as_an_early_one(
     simulating, style

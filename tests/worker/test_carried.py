@@ -14,8 +14,6 @@ from flowfabric.testing import simulate
 from tests.support.simulations import everywhere
 from tests.worker import carrying
 
-pytestmark = pytest.mark.slow
-
 tenant = ContextVar("tenant")
 request = ContextVar("request")
 CARRY = {"app.tenant": tenant, "app.request": Carried(request, compared=False)}
@@ -110,6 +108,7 @@ async def test_a_process_gets_the_values_of_each_call_and_keeps_none(handler):
         assert await (await ff.submit(handler)).result(timeout=60) == [None, None]
 
 
+@pytest.mark.slow
 async def test_a_transaction_carries_values(tmp_path):
     async with FlowFabric(f"sqlite:///{tmp_path}/work.db", carry=CARRY) as ff:
         handler, connection = ff.handler(current), apsw.Connection(str(tmp_path / "work.db"))
@@ -132,7 +131,6 @@ async def test_a_schedule_carries_the_values_of_its_creation(ff, sim):
             await ff.create_schedule("hourly", Every(3_600), "current")
 
 
-@pytest.mark.central
 async def test_a_schedule_keeps_the_first_value_of_an_uncompared_variable():
     async with FlowFabric("memory://", carry={"app.request": Carried(tenant, compared=False)}) as ff:
         for value in ("first", "second"):
@@ -142,6 +140,7 @@ async def test_a_schedule_keeps_the_first_value_of_an_uncompared_variable():
         assert await ff.runs(tags={"app.request": "first"}).count() == 1
 
 
+@pytest.mark.slow
 async def test_without_the_tag_the_variable_is_neither_the_workers_nor_the_previous_runs(ff):
     @ff.handler
     async def leak(shared: str = Depends(current, scope="worker")) -> list:
@@ -192,7 +191,6 @@ async def test_another_tenant_conflicts_and_another_request_gets_the_same_run(ff
             await submit_both()
 
 
-@pytest.mark.central
 async def test_a_value_that_cannot_be_carried_is_refused_and_never_dropped(ff, sim):
     full = {f"app.tag{number}": "" for number in range(64)}
     with (
@@ -226,7 +224,6 @@ def test_an_invalid_carry_is_refused_when_the_app_is_created(carry):
         FlowFabric("memory://", carry=carry)
 
 
-@pytest.mark.central
 async def test_a_child_that_a_handlers_own_thread_submits_keeps_the_carried_value():
     variable = ContextVar("variable")
     ff = FlowFabric(carry={"app.tenant": variable})

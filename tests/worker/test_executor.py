@@ -24,7 +24,6 @@ def run(request):
         yield runner.run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("was_used", [False, True])
 def test_all_slots_are_in_threads_at_once(run, was_used):
     ff, barrier = FlowFabric("memory://"), threading.Barrier(SLOTS, timeout=PATIENCE_S / 6)

@@ -9,8 +9,6 @@ from flowfabric.core.rules.quotas import windows
 from flowfabric.engine.operations import outbox
 from tests.support.simulations import START, everywhere
 
-pytestmark = pytest.mark.slow
-
 HOUR = 3_600
 
 
@@ -79,7 +77,6 @@ async def test_a_correction_that_gains_a_key_takes_no_start_from_runs_without_on
     assert started == [0, 7, 0]
 
 
-@pytest.mark.central
 async def test_a_start_is_returned_although_the_next_claim_comes_before_the_release(ff, sim, monkeypatch):
     started = []
 

@@ -7,8 +7,6 @@ import pytest
 from flowfabric import Fatal, FlowFabric, RunFailed, Task
 from flowfabric.testing import simulate
 
-pytestmark = pytest.mark.slow
-
 LONG = timedelta(days=40)
 """Longer than failures are kept."""
 ff = FlowFabric("memory://")

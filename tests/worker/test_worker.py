@@ -230,7 +230,6 @@ async def test_a_new_submission_wakes_an_idle_worker(app: FlowFabric) -> None:
             assert (await ended(await app.submit(quick))).public_state is PublicState.COMPLETED
 
 
-@pytest.mark.slow
 async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> None:
     begun: list[int] = []
 
@@ -249,7 +248,6 @@ async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> Non
     assert await waiting.state() is PublicState.WAITING
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["drained", "at once", "cancelled"])
 async def test_unfinished_work_is_released_and_continues_on_another_worker(app: FlowFabric, how: str) -> None:
     runs: list[tuple[int, bool]] = []
@@ -280,7 +278,6 @@ async def test_unfinished_work_is_released_and_continues_on_another_worker(app: 
     assert runs == [(0, False), (0, False), (0, True)]
 
 
-@pytest.mark.slow
 async def test_work_claimed_while_the_worker_stopped_is_released_unstarted(app: FlowFabric) -> None:
     started: list[int] = []
 
@@ -321,7 +318,6 @@ async def test_a_handler_that_will_not_end_does_not_hold_up_the_worker(
     await asyncio.sleep(0)
 
 
-@pytest.mark.slow
 async def test_a_worker_ends_loudly_when_its_engine_is_stopped(app: FlowFabric) -> None:
     worker = app.worker()
     running = asyncio.create_task(worker.run())

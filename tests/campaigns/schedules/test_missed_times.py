@@ -8,8 +8,6 @@ import pytest
 from flowfabric import Every, Failure, FlowFabric, Task
 from tests.support.simulations import START, everywhere
 
-pytestmark = pytest.mark.slow
-
 HOUR = timedelta(hours=1)
 OVERLAPS = ["skip", "queue", "cancel", "allow"]
 
@@ -103,7 +101,6 @@ async def test_times_are_caught_up_if_the_locks_holder_had_no_worker(ff, sim, ca
     assert times == expected
 
 
-@pytest.mark.central
 async def test_the_latest_time_runs_for_a_handler_that_was_never_declared(ff, sim):
     await ff.create_schedule("early", Every(HOUR), "report")
     await sim.advance(3.5 * HOUR)
@@ -112,7 +109,6 @@ async def test_the_latest_time_runs_for_a_handler_that_was_never_declared(ff, si
     assert times == [1, 3]
 
 
-@pytest.mark.central
 async def test_a_worker_of_another_lane_does_not_count(ff, simulating):
     hourly(ff, lane="reports", when=Every(HOUR, catch_up="none"))
     async with simulating(ff, lanes=["default"]) as sim:
@@ -159,7 +155,6 @@ class TestNothingElseIsDropped:
             await sim.advance(2.5 * HOUR)
         assert sorted(times) == [-2, -1, 0]
 
-    @pytest.mark.central
     async def test_a_run_that_an_operator_has_replayed_waits_for_the_workers(self, ff, sim):
         times = hourly(ff, when=Every(HOUR, catch_up="none"))
         async with workers_away(ff, sim):
@@ -170,7 +165,6 @@ class TestNothingElseIsDropped:
             await sim.advance(1.5 * HOUR)
         assert times == [1]
 
-    @pytest.mark.central
     async def test_a_submission_that_has_joined_a_scheduled_run_completes(self, ff, sim):
         hourly(ff, when=Every(HOUR, catch_up="none"), lock="ledger", overlap="skip")
         async with workers_away(ff, sim):

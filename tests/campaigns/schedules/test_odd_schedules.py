@@ -11,8 +11,6 @@ from flowfabric.server import ServerOptions, Service, make_app
 from tests.campaigns.schedules.zones import ODD_ZONE, lose_zone
 from tests.support.simulations import START, on
 
-pytestmark = pytest.mark.slow
-
 HOUR = timedelta(hours=1)
 
 
@@ -71,6 +69,7 @@ async def test_a_schedule_catches_up_once_its_zone_is_known(ff, sim, oddity, mon
     assert await ff.runs(schedule="odd").count() == 2
 
 
+@pytest.mark.slow
 @on("memory", "http")
 @pytest.mark.parametrize("fault", ["zone", "lock"])
 async def test_a_worker_declares_the_others(ff, sim, fault, monkeypatch, caplog):

@@ -8,8 +8,6 @@ from flowfabric import Cron, Every, FlowFabric, Task
 from flowfabric.testing import simulate
 from tests.support.simulations import START
 
-pytestmark = pytest.mark.slow
-
 HOUR = 3_600
 HALF_PAST = START + timedelta(minutes=30)
 

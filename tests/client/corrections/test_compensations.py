@@ -18,8 +18,6 @@ from flowfabric.testing.dump import dump
 from tests.support.simulations import everywhere
 from tests.worker.reruns import entries_of, why
 
-pytestmark = pytest.mark.slow
-
 refunds = []
 
 
@@ -233,7 +231,6 @@ async def test_under_encryption_the_digest_is_keyed(simulating):
     assert len({0, *fingerprints}) == 3
 
 
-@pytest.mark.central
 async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating, monkeypatch):
     monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 3)
     ordering(ff)

@@ -9,8 +9,6 @@ from flowfabric.contracts.locks import ListLockQueueArgs
 from flowfabric.engine import deferred_locks
 from flowfabric.engine.operations import overlap
 
-pytestmark = pytest.mark.slow
-
 
 async def queue_of(app, lock):
     page = await app.engine.execute(ListLockQueueArgs(namespace=app.namespace, lock=lock))
@@ -46,6 +44,7 @@ async def test_cancel_reaches_every_open_run(app, party, monkeypatch):
     assert {await run.state() for run in runs} == {"cancelled"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["asyncpg"], indirect=True)
 @pytest.mark.parametrize("has_keys", [False, True])
 @pytest.mark.parametrize("first", ["queue", "skip", Debounce(0.01)], ids=str)
@@ -76,6 +75,7 @@ async def test_open_transactions_keep_neither_the_holder_nor_each_other_waiting(
             await party.commit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["asyncpg"], indirect=True)
 async def test_transactions_that_queue_behind_a_debounced_run_wait_for_no_other(app, place):
     await app.submit("double", 0, lock="page", overlap=Debounce(600))

@@ -87,7 +87,6 @@ async def test_a_delay_counts_from_the_submission(party: Party) -> None:
     assert await run.state() is PublicState.DELAYED
 
 
-@pytest.mark.slow
 async def test_many_are_submitted_together(party: Party) -> None:
     await party.begin()
     runs = await party.submit_many("double", list(range(300)))

@@ -7,8 +7,6 @@ from flowfabric.contracts import DeleteFlowArgs, ExplainExecutionArgs
 from flowfabric.testing.dump import dump
 from tests.support.simulations import everywhere, on
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def refunds():
@@ -123,7 +121,6 @@ async def test_a_fork_that_reads_a_deleted_child_is_held_back(ff, sim):
     assert await fork.result() == [1]
 
 
-@pytest.mark.central
 async def test_a_fork_does_not_read_the_inputs_of_a_later_flow_with_the_same_key(ff, sim):
     @ff.handler
     async def bind(task: Task) -> dict:

@@ -15,8 +15,6 @@ from flowfabric.testing.conformance.budgets import claim_work
 from flowfabric.testing.conformance.quotas import limited, new_quota
 from flowfabric.testing.harness import INSTANCE, LANE, TTL_MS, WORKER
 
-pytestmark = pytest.mark.slow
-
 TICK_MS = 600_000
 BUSY_TICKS = 170
 NAMESPACES = ["a", "b", "c"]
@@ -129,6 +127,7 @@ async def test_a_batch_is_shared_as_single_claims_are(everywhere):
     assert len(claimed) == 16
 
 
+@pytest.mark.slow
 async def test_more_queues_than_one_claim_looks_at_are_all_served(everywhere):
     bed = everywhere
     queues = 3 * planner.QUEUES_MAX + 5

@@ -113,6 +113,7 @@ async def test_a_worker_with_a_spare_slot_that_reads_its_queue_waits_for_its_tur
     assert (fleet.ran, await early.state()) == ([(2, ff)], "waiting")
 
 
+@pytest.mark.central
 async def test_a_draining_worker_gets_no_turn(fleet, monkeypatch):
     client, draining = await fleet.app(), await hire(fleet)
     await client.submit("job", -1)
@@ -140,6 +141,7 @@ async def test_a_job_is_tried_again_after_a_transaction_that_locked_it_rolls_bac
     await until(lambda: fleet.ran == [(1, ff)])
 
 
+@pytest.mark.central
 async def test_a_worker_in_the_submitting_process_does_not_wait(fleet, monkeypatch):
     monkeypatch.setattr(roster, "TURN_MS", NEVER)
     ff = await hire(fleet)
@@ -148,6 +150,7 @@ async def test_a_worker_in_the_submitting_process_does_not_wait(fleet, monkeypat
     await (await ff.submit("job", 1)).result(PATIENCE_S)
 
 
+@pytest.mark.central
 async def test_a_worker_takes_more_urgent_work_that_waits_for_another_worker_first(fleet, monkeypatch):
     monkeypatch.setattr(roster, "TURN_MS", NEVER)
     client, ff = await fleet.app(), await hire(fleet, concurrency=1)
@@ -184,6 +187,7 @@ async def test_remote_workers_take_turns(fleet, monkeypatch, through_server):
     assert fleet.ran[-1] == (3, second)
 
 
+@pytest.mark.central
 async def test_processes_agree_on_the_order_of_the_live_workers_that_serve_a_queue():
     async with Bed(FaultyStore(MemoryStore())) as bed:
         for name, fields in {
@@ -204,6 +208,7 @@ async def test_processes_agree_on_the_order_of_the_live_workers_that_serve_a_que
         assert await Roster(bed.store).rank_for_execution("0", scope) == []
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("turn", "is_own", "is_shared", "waits"),
     [(0, False, True, False), (1, False, True, True), (1, True, True, False), (1, False, False, False)],

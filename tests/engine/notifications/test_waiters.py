@@ -173,6 +173,7 @@ async def test_a_handler_with_a_busy_branch_is_woken_by_the_end_of_its_wait(flee
         await run.result(PATIENCE_S)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_a_users_transaction_wakes_only_the_waiters_of_its_runs(fleet, kind, woken):
     ff = FlowFabric(store=fleet.open_store())
@@ -192,6 +193,7 @@ async def test_a_users_transaction_wakes_only_the_waiters_of_its_runs(fleet, kin
     assert woken == topics[:1]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("kind", STORES)
 async def test_an_overfull_notice_wakes_every_waiter(fleet, monkeypatch):
     monkeypatch.setattr(notifications, "TOPICS_MAX", 1)
@@ -234,6 +236,7 @@ async def test_a_client_of_an_older_server_is_woken_by_every_change(fleet, monke
     assert not remote.engine.notifier.detects_losses
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("detects_losses", "expected"),
     [(True, [1_000, 2_000, 4_000, POLL_MS_MAX, POLL_MS_MAX, 1_000]), (False, [1_000] * 6)],

@@ -82,7 +82,6 @@ async def write(store, events):
 
 
 @everywhere
-@pytest.mark.slow
 async def test_pages_list_every_action_once_however_the_commits_mix_them(sim):
     chance, store = random.Random(1), sim.engine.store
     for _ in range(40):

@@ -18,8 +18,6 @@ from flowfabric.stores.base import Change, Commit
 from flowfabric.testing.dump import all_records, dump
 from tests.support.simulations import on
 
-pytestmark = pytest.mark.slow
-
 HOUR_MS = DAY_MS // 24
 FAILURES = ("run", "keyed run", "flow", "child", "child of a member", "hook", "fork", "submitter")
 """Every way in which a failure keeps records."""
@@ -202,7 +200,6 @@ async def test_a_failure_s_text_stays_in_the_log_exactly_as_long_as_its_run(ff, 
     assert [event["name"] for event in after[: len(before)]] == [event["name"] for event in before]
 
 
-@pytest.mark.central
 async def test_an_interrupted_removal_of_a_failure_erases_the_text_and_keeps_the_tags(ff, sim, monkeypatch):
     async def lose_connection(*_):
         raise ConnectionResetError

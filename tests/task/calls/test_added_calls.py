@@ -10,8 +10,6 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import simulate
 from tests.support.simulations import everywhere
 
-pytestmark = pytest.mark.slow
-
 ADDITIONS = {
     "note": lambda task: task.note(phase="new"),
     "tags": lambda task: task.set_tags({"phase": "new"}),
@@ -586,7 +584,6 @@ async def test_a_compensation_that_an_earlier_deployment_added_hides_no_recorded
         assert (await run.state(), sorted(done)) == ("cancelled", ["free", "refund"])
 
 
-@pytest.mark.central
 async def test_a_note_before_an_unreached_group_is_passed_before_a_sibling_s():
     async def body(task, ship, is_new):
         async def report():
@@ -609,7 +606,6 @@ async def test_a_note_before_an_unreached_group_is_passed_before_a_sibling_s():
     assert (await refunds_after_a_deployment(body, ends="failed"), passed) == (["refund"], [])
 
 
-@pytest.mark.central
 @everywhere
 async def test_a_sibling_s_retried_step_hides_no_compensation_of_the_failed_attempt(simulating):
     errors = [ConnectionError()]

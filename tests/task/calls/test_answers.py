@@ -303,8 +303,6 @@ def asking_app(text: str):
     return app, review
 
 
-@pytest.mark.central
-@pytest.mark.slow
 async def test_a_changed_question_expires_with_its_published_waitpoint() -> None:
     app, review = asking_app("Pay 5?")
     async with simulate(app) as sim:

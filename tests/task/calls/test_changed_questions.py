@@ -13,8 +13,6 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.worker.runs.dry_run import dry_run
 from tests.support.simulations import everywhere
 
-pytestmark = pytest.mark.slow
-
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
@@ -186,6 +184,7 @@ async def test_a_deployment_may_reword_a_question_that_steps_have_followed(shop,
     assert shop.paid == [100]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", [with_a_step_between, in_branches])
 async def test_a_retry_after_a_deployment_asks_a_changed_question_again(shop, sim, body):
     shop.error = ConnectionError()
@@ -201,6 +200,7 @@ async def test_a_retry_after_a_deployment_asks_a_changed_question_again(shop, si
     assert shop.paid == [200]
 
 
+@pytest.mark.slow
 async def test_such_a_retry_asks_only_the_last_round_of_a_loop_again(shop, sim):
     async def twice(shop, task, price):
         await plainly(shop, task, price)
@@ -294,7 +294,6 @@ async def test_another_try_of_a_step_asks_its_own_question(shop):
     assert ([await shop.answer(), await shop.answer()], shop.paid) == (["Pay 100?", "Pay 200?"], [200])
 
 
-@pytest.mark.central
 async def test_other_choices_are_another_question_in_a_plain_handler(ff, sim):
     @ff.handler
     def ship(task: SyncTask, carriers: list[str]) -> str:

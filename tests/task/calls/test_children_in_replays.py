@@ -9,8 +9,6 @@ from flowfabric import Fatal, RunCancelled, RunFailed, Task, errors
 from flowfabric.audit import audit
 from flowfabric.core.rules import children, forks
 
-pytestmark = pytest.mark.slow
-
 HOUR = timedelta(hours=1)
 
 
@@ -216,6 +214,7 @@ async def test_a_replay_does_not_continue_a_child_of_a_step_that_is_no_longer_wa
     assert shop.did == ["ship"]
 
 
+@pytest.mark.slow
 async def test_a_replay_continues_more_children_than_one_commit_takes(shop, monkeypatch):
     monkeypatch.setattr(children, "CHILDREN_PER_COMMIT", 24)
     mail = shop.mail("mail")
@@ -297,6 +296,7 @@ async def test_a_failed_child_that_its_parent_has_given_up_does_not_run_again(sh
     assert (await run.state(), shop.did) == ("completed", ["ship"])
 
 
+@pytest.mark.slow
 @pytest.mark.central
 async def test_a_cleanup_after_the_failure_of_a_child_does_not_keep_a_replay_from_repairing_it(shop):
     charge = shop.charge()
@@ -315,7 +315,6 @@ async def test_a_cleanup_after_the_failure_of_a_child_does_not_keep_a_replay_fro
     assert (await run.state(), shop.did) == ("completed", ["charge", "charge"])
 
 
-@pytest.mark.central
 async def test_a_replay_continues_a_child_for_which_the_parent_has_stopped_waiting(shop):
     mail = shop.mail("mail")
 
@@ -346,6 +345,7 @@ async def test_a_cancelled_child_runs_again_if_its_parent_needs_it_or_was_cancel
     assert (await run.state(), shop.did) == ("completed", ["fee"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["replay the child", "fork earlier"])
 async def test_a_fork_is_held_back_before_it_repeats_the_steps_of_a_child(shop, remedy):
     async def pay(task):
@@ -424,6 +424,7 @@ async def test_a_fork_cannot_cancel_an_open_child_of_its_original(shop, child_is
     assert shop.did == ([] if child_is == "cancelled" else ["fee"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", ["parent", "child", None])
 async def test_a_rolled_back_child_does_not_restart_after_signals_to_or_from_its_parent(shop, sender):
     parents = []
@@ -469,7 +470,6 @@ async def failed_with_unread_signals(shop, count):
     return run
 
 
-@pytest.mark.central
 async def test_a_fork_is_refused_if_the_unread_signals_cannot_be_copied(shop, monkeypatch):
     monkeypatch.setattr(forks, "SIGNALS_COPIED_MAX", 1)
     run = await failed_with_unread_signals(shop, 2)

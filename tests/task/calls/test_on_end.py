@@ -13,8 +13,6 @@ from flowfabric.contracts import CompleteExecutionArgs
 from flowfabric.testing import Stuck
 from tests.support.simulations import everywhere, on
 
-pytestmark = pytest.mark.slow
-
 
 def refuse():
     raise Fatal("refused")
@@ -148,7 +146,6 @@ async def test_a_replay_finishes_a_failed_function_and_no_change_of_state_is_los
     assert await (await ff.submit(count)).result() == 3
 
 
-@pytest.mark.central
 async def test_a_cancellation_without_rollback_skips_the_rest_and_keeps_the_result(ff, sim, did):
     @ff.handler
     async def job(task: Task):
@@ -197,7 +194,6 @@ async def test_success_neither_awaits_nor_cancels_children(ff, sim, did, functio
     assert did == ["completed"]
 
 
-@pytest.mark.central
 async def test_an_ancestors_cancellation_reaches_past_a_child_that_is_ending(ff, sim, did):
     @ff.handler
     async def leaf(task: Task, name: str):
@@ -250,7 +246,6 @@ async def test_a_rerun_gives_a_function_the_handlers_last_values(ff, sim, did, m
     assert did == [5]
 
 
-@pytest.mark.central
 async def test_a_task_that_outlives_the_handler_starts_no_step(ff, sim, did):
     strays = []
 
@@ -387,6 +382,7 @@ async def test_a_call_in_a_cancelled_handlers_clean_up_gets_the_warning(
     assert caplog.text.count("task.on_end") == (block not in ("inside the step", "usage", "none"))
 
 
+@pytest.mark.slow
 async def test_a_thread_that_outlives_its_cancelled_run_gets_the_warning(ff, sim, caplog):
     began, may_end, ended = threading.Event(), threading.Event(), threading.Event()
 

@@ -13,8 +13,6 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.testing import crash_at_each_step
 from tests.support.simulations import everywhere
 
-pytestmark = pytest.mark.slow
-
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 
 
@@ -245,6 +243,7 @@ async def test_a_reservation_is_held_while_its_block_waits(ff, sim, paid):
     assert await counted(budget) == (60, 0)
 
 
+@pytest.mark.slow
 async def test_a_plain_handler_counts_a_named_budget_once(ff, sim, paid):
     @ff.handler
     def agent(task: SyncTask) -> None:
@@ -259,6 +258,7 @@ async def test_a_plain_handler_counts_a_named_budget_once(ff, sim, paid):
     assert (paid, await counted(budget)) == ([40, 40], (80, 0))
 
 
+@pytest.mark.slow
 async def test_many_blocks_may_wait_at_once(ff, sim, paid):
     async def branch(task, hours):
         async with task.reserve(tokens=10) as spent:
@@ -319,7 +319,6 @@ async def test_a_step_that_a_stopping_worker_cuts_off_counts_as_reserved(ff, sim
     assert (paid, await counted(budget)) == ([60, 60], (160, 0))
 
 
-@pytest.mark.central
 async def test_a_block_that_a_deployment_puts_around_a_recorded_step_counts_nothing(ff, sim, paid):
     async def before(task):
         await task.step("ask", paid.pay, 60)
@@ -359,6 +358,7 @@ async def test_a_rollback_passes_over_blocks(ff, sim, paid):
     assert (view.failure_category, undone, await counted(budget)) == ("fatal", ["undone"], (60, 0))
 
 
+@pytest.mark.slow
 async def test_a_run_that_is_cancelled_while_its_block_waits_counts_all_that_was_reserved(ff, sim, paid):
     budget, run = await team(ff), await start(ff, waits_inside, paid, sim)
     await sim.advance(2 * HOUR)
@@ -379,7 +379,6 @@ async def pay(task, paid, tokens, reserved=None):
         spent.settle(tokens=paid.pay(tokens))
 
 
-@pytest.mark.central
 async def test_a_block_without_steps_counts_in_each_run_and_only_a_new_attempt_is_refused(ff, sim, paid):
     async def body(task):
         await pay(task, paid, 60)
@@ -426,6 +425,7 @@ async def test_no_retry_pays_for_the_step_that_has_passed_a_budget(ff, sim, paid
     assert (paid, await run.state()) == ([60, 60], "failed")
 
 
+@pytest.mark.slow
 async def test_a_report_that_has_raised_is_not_counted_again_a_week_later(ff, sim, paid):
     async def body(task):
         await task.report_usage(tokens=await task.step("ask", paid.pay, 150))
@@ -454,6 +454,7 @@ async def three_reports(task, paid):
         await report(task, paid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calls", "count"), [(two_reservations, 2), (two_at_once, 2), (then_an_inner_step, 2), (three_reports, 3)]
 )
@@ -466,6 +467,7 @@ async def test_a_pause_repeats_no_call_of_the_step_that_it_interrupts(ff, sim, p
     assert len(paid) == count
 
 
+@pytest.mark.slow
 async def test_a_pause_repeats_no_call_outside_steps(ff, sim, paid):
     await team(ff, on_hard_limit="pause", reset_every=DAY)
     await (await start(ff, two_reservations, paid)).result()
@@ -497,7 +499,6 @@ async def test_a_budget_cancels_only_for_spent_amounts_and_not_for_reserved_ones
     assert (len(paid), await counted(budget)) == (ends.count("completed") or 1, (sum(paid), 0))
 
 
-@pytest.mark.central
 async def test_a_block_does_not_wait_for_the_block_around_it(ff, sim, paid):
     async def body(task):
         async with task.reserve(tokens=60):
@@ -521,6 +522,7 @@ async def test_the_step_that_pauses_a_run_does_not_keep_its_question_from_being_
     assert (len(mails), paid, await run.state()) == (1, [60], "rate_limited")
 
 
+@pytest.mark.slow
 @pytest.mark.central
 async def test_a_timed_out_thread_counts_its_usage_while_the_run_is_suspended(tmp_path):
     ff, answered, reported = FlowFabric(f"sqlite:///{tmp_path}/runs.db"), threading.Event(), threading.Event()

@@ -14,8 +14,6 @@ from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.codecs import CLASSIFIED, EncryptClassified
 from tests.support.simulations import START, everywhere, on
 
-pytestmark = pytest.mark.slow
-
 
 @dataclass
 class Cart:
@@ -102,7 +100,6 @@ async def test_a_reply_or_a_note_wakes_only_the_handler_that_waits_for_it(ff, si
         assert not (await audit(sim.engine)).violations
 
 
-@pytest.mark.central
 def test_the_sync_api_has_the_same_calls():
     ff = sync.FlowFabric("memory://")
     ff.handler(cart_in_thread)
@@ -120,7 +117,6 @@ def test_the_sync_api_has_the_same_calls():
         assert ff.submit(customer).result() == [{"items": ["lamp"]}, 1]
 
 
-@pytest.mark.central
 async def test_an_early_request_with_a_wrong_payload_is_declined(ff, sim):
     with pytest.raises(RequestDeclined, match="payload is invalid"):
         await (await ff.submit("cart", delay=60)).ask("add", 3)
@@ -174,6 +170,7 @@ async def test_an_answer_has_the_limit_of_other_values(ff, sim, method):
     assert "the limit is 1048576" in (await run.view()).failure_reason
 
 
+@pytest.mark.slow
 async def test_waiting_callers_read_nothing_until_their_own_reply(monkeypatch):
     monkeypatch.setattr("flowfabric.client.replies.POLL_MS", 10**6)
     reads = []
@@ -194,7 +191,6 @@ async def test_waiting_callers_read_nothing_until_their_own_reply(monkeypatch):
     assert 100 <= reads.count("ReadReplyArgs") <= 200
 
 
-@pytest.mark.central
 async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
     roles = Role.SIGNAL, Role.READ
     tokens = tuple(entry_for(f"token-to-{role}", role, (role,), ff.namespace) for role in roles)
@@ -218,6 +214,7 @@ async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
     service.close()
 
 
+@pytest.mark.slow
 @pytest.mark.central
 async def test_a_handler_waits_for_many_replies_at_once():
     ff = FlowFabric("memory://")
@@ -241,6 +238,7 @@ async def test_a_handler_waits_for_many_replies_at_once():
         assert await run.result() == list(range(30))
 
 
+@pytest.mark.slow
 async def test_a_crash_test_reaches_the_entries_that_are_named_by_ids(ff):
     @ff.handler
     async def asker(task: Task):

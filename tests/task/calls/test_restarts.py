@@ -24,7 +24,6 @@ from flowfabric.testing import crash_at_each_step, simulate
 from tests.support.codecs import CLASSIFIED, EncryptClassified
 from tests.support.simulations import everywhere, on
 
-pytestmark = pytest.mark.slow
 DAY = 86_400
 
 
@@ -107,6 +106,7 @@ async def test_a_round_stores_its_state_and_keeps_the_lock(ff, sim, states):
     assert not await sim.engine.store.list_keys("lock_state/")
 
 
+@pytest.mark.slow
 @pytest.mark.central
 async def test_a_reply_is_kept_for_one_further_round_and_its_key_for_another_day(ff, sim):
     run = await ff.submit("chat", [])
@@ -130,6 +130,7 @@ async def test_a_later_round_answers_a_request_from_its_input(ff, sim):
     assert await (await ff.submit(desk.bind(3))).ask("say", "late") == "late"
 
 
+@pytest.mark.slow
 async def test_no_crash_changes_the_rounds(ff):
     @ff.handler(lock="sum")
     async def job(task: Task, left: int):
@@ -164,6 +165,7 @@ async def test_a_request_during_on_end_applies_to_the_next_round(ff, sim, act):
     assert (await run.state(), seen) == (state, [0] if act in ("cancel at once", "pause") else [0, "ended"])
 
 
+@pytest.mark.slow
 @pytest.mark.central
 async def test_a_replay_and_a_fork_apply_to_the_current_round(ff, sim):
     keys = []
@@ -254,6 +256,7 @@ async def test_a_restart_that_is_not_returned_fails_the_run(ff, sim):
         await (await ff.submit(job)).result()
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("pause", [0, 5])
 async def test_a_background_listener_loses_no_signal(ff, sim, pause):
@@ -287,6 +290,7 @@ async def test_the_limit_of_signals_counts_each_round(ff, sim):
     assert [await run.ask("say", "a") for _ in range(5)] == list(range(5))
 
 
+@pytest.mark.slow
 @pytest.mark.central
 @everywhere
 async def test_the_records_do_not_grow_with_the_rounds(ff, sim):
@@ -343,7 +347,6 @@ async def test_an_idle_listener_is_cancelled_and_a_busy_one_refuses_the_restart(
     assert outcome in (view.failure_reason or str(await run.result()))
 
 
-@pytest.mark.central
 async def test_a_replay_frees_only_the_keys_of_the_signals_that_it_discards(ff, sim):
     failed = []
 
@@ -386,7 +389,6 @@ async def test_a_flow_and_a_budget_cancel_a_run_between_rounds(ff, sim, cause):
     assert await run.member(member).state() == "cancelled"
 
 
-@pytest.mark.central
 async def test_a_replay_finishes_on_end_and_restarts_with_the_stored_state(ff, sim):
     failed = []
 

@@ -219,7 +219,6 @@ async def test_a_rollback_begins_although_the_worker_dies_before_it_has_stopped(
     assert str(agency) == "+a -a"
 
 
-@pytest.mark.slow
 @on("memory", "http")
 async def test_a_compensation_that_fails_for_good_stops_no_other_and_a_replay_goes_on(
     simulating, ff, agency, waiting
@@ -277,7 +276,6 @@ async def test_a_rollback_under_way_is_ended_only_by_a_cancellation_without_one(
     assert str(agency) == "+a +b -b -a"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("group", ["gather", "asyncio", "race", "caught"])
 async def test_branches_are_undone_in_the_reverse_order_of_their_registrations(ff, agency, group):
     async def branch(task, hours, thing):
@@ -406,7 +404,6 @@ async def test_a_plain_handler_is_rolled_back(ff, agency):
     assert str(agency) == "-b -a"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cut_off_by", ["race", "asyncio.timeout", "timeout option"])
 @pytest.mark.parametrize("waits", [False, True])
 async def test_a_rollback_waits_for_the_thread_of_a_step_that_was_cut_off(ff, sim, cut_off_by, waits):

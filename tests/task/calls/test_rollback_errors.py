@@ -8,8 +8,6 @@ import pytest
 from flowfabric import Fatal, SyncTask, Task
 from tests.support.simulations import everywhere
 
-pytestmark = pytest.mark.slow
-
 
 def write(*_):
     raise PermissionError("the bucket is closed")

@@ -9,8 +9,6 @@ from flowfabric.audit import audit
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.testing import simulate
 
-pytestmark = pytest.mark.slow
-
 HOUR = timedelta(hours=1)
 ff = FlowFabric("memory://")
 undone = []
@@ -123,7 +121,6 @@ async def test_a_parent_that_has_undone_nothing_itself_can_be_replayed_with_its_
     assert await ff.runs(kind="book", state="suspended").count() == 1
 
 
-@pytest.mark.central
 async def test_a_parent_whose_worker_dies_as_it_is_cancelled_waits_too(sim):
     @ff.handler
     async def dying(task: Task) -> None:

@@ -11,8 +11,6 @@ from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.engine.operations import forks
 from tests.support.simulations import everywhere
 
-pytestmark = pytest.mark.slow
-
 ENDS = [
     ("cancel", "fail", "cancel"),
     ("fail", "drop", "fail"),
@@ -108,6 +106,7 @@ async def test_steps_that_a_completed_run_rests_on_are_never_undone(ff, sim, ban
     assert (await other.state(), bank.count("refund")) == ("cancelled", 0)
 
 
+@pytest.mark.slow
 async def test_a_dropped_run_cannot_continue_from_steps_that_its_fork_has_undone(ff, sim, bank):
     original, fork = await family(ff, sim, "label")
     await end(sim, original, "drop")
@@ -122,7 +121,6 @@ async def test_a_dropped_run_cannot_continue_from_steps_that_its_fork_has_undone
     assert (bank.count("charge"), bank.count("refund")) == (2, 2)
 
 
-@pytest.mark.central
 async def test_a_fork_whose_original_is_rolled_back_while_it_is_copied_does_not_go_on(
     ff, sim, bank, monkeypatch
 ):

@@ -13,8 +13,6 @@ from tests.support.caches import cache_options
 from tests.support.codecs import CLASSIFIED, EncryptClassified
 from tests.support.simulations import START, everywhere, on
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def unreachable(did):
@@ -173,6 +171,7 @@ def test_a_handler_refuses_an_invalid_list(ff, given):
         ff.handler(give_up_on=given)
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(("cache", "is_nested"), [("off", False), ("on", False), ("off", True)])
 async def test_unlimited_tries_do_not_lengthen_the_journal(
@@ -195,6 +194,7 @@ async def test_unlimited_tries_do_not_lengthen_the_journal(
     assert max(one.failed_try.number for one in entries if one.failed_try) == 3 * TRIES_KEPT
 
 
+@pytest.mark.slow
 async def test_omitted_tries_count_against_the_retries(ff, sim, did, unreachable):
     @ff.handler(retries=1)
     async def job(task: Task):

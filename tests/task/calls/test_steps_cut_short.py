@@ -12,8 +12,6 @@ from flowfabric import SyncTask, Task
 from tests.support.simulations import everywhere
 from tests.task.matching.failing_steps import failing
 
-pytestmark = pytest.mark.slow
-
 
 async def in_task_group(work):
     async with asyncio.TaskGroup() as group:
@@ -98,6 +96,7 @@ async def test_a_step_whose_own_race_has_a_loser_is_recorded(ff, sim, did):
     assert (await (await ff.submit(order)).result(), did) == ("won", ["quote"])
 
 
+@pytest.mark.slow
 async def test_a_step_that_cancels_an_inner_step_itself_is_recorded(ff, sim, did):
     reserve, has_begun = failing(1), asyncio.Event()
 
@@ -123,6 +122,7 @@ async def test_a_step_that_cancels_an_inner_step_itself_is_recorded(ff, sim, did
     assert did == ["charge"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["in_pool", "in_task"])
 async def test_the_next_worker_finishes_a_step_that_a_hand_over_has_cut_short(ff, did, kind):
     begun, may_end = [], threading.Event()

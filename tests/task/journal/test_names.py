@@ -16,8 +16,6 @@ from flowfabric.task.base import runtime_of
 from tests.support.step_names import every_name
 from tests.worker.reruns import HOUR, app_of, begin, entries_of, why
 
-pytestmark = pytest.mark.slow
-
 
 def ordering(did, name, *, in_branch=False, **options):
     """An app whose step ``name`` follows a step ``items`` that has a try, a failure and a step inside."""
@@ -88,6 +86,7 @@ async def test_a_fork_repeats_no_step_whose_result_looks_like_a_waitpoint(sim, d
     assert did == ["book"]
 
 
+@pytest.mark.slow
 async def test_a_step_does_not_take_the_entry_of_another_call_with_its_name(sim, did):
     async def first(task: Task):
         await task.on_rollback("refund", int)
@@ -102,6 +101,7 @@ async def test_a_step_does_not_take_the_entry_of_another_call_with_its_name(sim,
     assert "is a step, and the journal has a compensation there" in await why(sim, run)
 
 
+@pytest.mark.slow
 async def test_every_entry_stores_the_role_that_its_name_had_in_format_3(ff, sim):
     @ff.handler
     async def child() -> int:

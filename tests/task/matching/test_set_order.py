@@ -13,8 +13,6 @@ from flowfabric.testing import simulate
 from tests.support.simulations import everywhere
 from tests.worker.reruns import why
 
-pytestmark = pytest.mark.slow
-
 order = ["ann", "bob", "cy", "dee"]
 clock = itertools.count()
 
@@ -183,7 +181,6 @@ async def test_encrypted_picks_are_compared_too(use, state):
         assert await (await after_another_process(ff, sim, handler)).state() == state
 
 
-@pytest.mark.central
 async def test_a_reworded_text_that_names_an_item_continues(ff, sim):
     texts = iter(["Ask ann.", *["Please ask bob."] * 9])
     handler = declare(ff, SOURCES["step"], lambda task, _people: task.step("ask", ignore, next(texts)))
@@ -203,6 +200,7 @@ async def test_a_number_that_a_set_also_has_may_change(ff, sim):
     assert await (await after_another_process(ff, sim, handler)).state() == "completed"
 
 
+@pytest.mark.slow
 @pytest.mark.central
 async def test_a_pick_is_noticed_after_many_calls_whose_arguments_change(ff, sim):
     def accounts() -> set[str]:

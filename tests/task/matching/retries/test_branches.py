@@ -3,8 +3,6 @@
 import asyncio
 from functools import partial
 
-import pytest
-
 from flowfabric import Depends, Task
 from tests.task.matching.retries.programs import (
     ITEMS,
@@ -18,8 +16,6 @@ from tests.task.matching.retries.programs import (
     settings,
     work,
 )
-
-pytestmark = pytest.mark.slow
 
 
 async def test_a_second_map_adds_only_the_item_that_had_failed(finish, did):

@@ -19,8 +19,6 @@ from tests.task.matching.retries.programs import (
     world,
 )
 
-pytestmark = pytest.mark.slow
-
 
 class Row:
     def __init__(self, item):
@@ -183,6 +181,7 @@ async def test_each_item_gets_one_child(ff, finish, did):
     assert sorted(did) == once_each("work", "mark")
 
 
+@pytest.mark.slow
 @cases(
     ("items", "failed", "resident"),
     {"short": (ITEMS, "d", False), "resident": (range(30), (3, 17, 17), True)},

@@ -2,12 +2,8 @@
 
 import asyncio
 
-import pytest
-
 from flowfabric import Task
 from tests.task.matching.retries.programs import ITEMS, Errors, act, cases, clock, now, once_each, save, work
-
-pytestmark = pytest.mark.slow
 
 
 async def report_failures(task: Task):

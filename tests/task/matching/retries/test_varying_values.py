@@ -27,8 +27,6 @@ from tests.task.matching.retries.programs import (
     world,
 )
 
-pytestmark = pytest.mark.slow
-
 
 @dataclass
 class Api:
