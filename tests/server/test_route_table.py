@@ -121,6 +121,7 @@ def least_document(kind):
     }
 
 
+@pytest.mark.essential
 def test_the_exceptions_are_few() -> None:
     assert {route.path for route in ROUTES if route.is_probe} == {"/healthz", "/readyz"}
     for route in ROUTES:
@@ -133,6 +134,7 @@ def test_the_exceptions_are_few() -> None:
     }
 
 
+@pytest.mark.essential
 def test_a_route_has_the_roles_of_its_operation() -> None:
     named = [route for route in ROUTES if route.operation]
     assert {route.operation for route in named} <= operations().keys()
@@ -278,6 +280,7 @@ async def test_a_wrong_method_is_no_fault_of_the_server(walk) -> None:
 # Namespaces
 
 
+@pytest.mark.essential
 async def test_no_route_lets_a_token_name_another_namespace() -> None:
     async with walking(STRANGER) as walk:
         await walk.sign_in("stranger")
@@ -287,6 +290,7 @@ async def test_no_route_lets_a_token_name_another_namespace() -> None:
         assert await walk.unrefused(signed_in, 403, "only", query="ns=other") == []
 
 
+@pytest.mark.essential
 async def test_an_admin_of_one_namespace_reads_and_changes_nothing_outside_it() -> None:
     async with walking(STRANGER) as walk:
         await walk.sign_in("stranger")

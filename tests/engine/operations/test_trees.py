@@ -110,6 +110,16 @@ async def test_a_failed_child_of_a_member_keeps_its_flow_unless_that_has_a_key(f
     assert await kinds(ff) == left
 
 
+async def test_a_flow_with_a_key_outlasts_a_shorter_retention_for_a_day(ff, sim):
+    flow = ff.flow("post")
+    flow.add("letter", "home", tags=TAGS)
+    await ff.submit_flow(flow, idempotency_key="monday")
+    for hours, left in ((23, ["letter"]), (2, [])):
+        await sim.advance(timedelta(hours=hours))
+        await trim(sim)
+        assert await kinds(ff) == left
+
+
 async def test_an_interrupted_removal_is_finished_with_the_dependants(ff, sim, monkeypatch):
     def crash(*_):
         raise errors.StoreUnreachable

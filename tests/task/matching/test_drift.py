@@ -20,6 +20,7 @@ from tests.task.matching.drifting import (
 )
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("value", [clock, int], ids=["clock", "constant"])
 @pytest.mark.parametrize("call", CALLS)
