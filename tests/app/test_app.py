@@ -459,6 +459,7 @@ def test_the_retention_is_given_by_argument_or_environment_or_is_a_day(
     assert FlowFabric("memory://", retention=given)._retention_ms == expected
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("given", "variables", "expected"),
     [

@@ -437,6 +437,7 @@ async def test_two_sweeps_remove_only_the_blobs_that_nothing_refers_to(simulatin
     assert (tmp_path / "blobs" / "notes.txt").exists()
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_workers_sweep_once_a_day_and_never_the_blobs_of_another_store(tmp_path, monkeypatch):
     monkeypatch.setattr(blob_sweeps, "CHECK_S", 0.01)

@@ -27,6 +27,7 @@ async def test_a_span_is_a_fixed_backoff(ff, sim, backoff):
     assert len(attempts) == 3
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("deadline", [7_200, timedelta(hours=2)])
 async def test_a_delay_may_be_an_instant_and_a_deadline_a_span(ff, sim, deadline):
     waiting, states = ff.handler(wait), []

@@ -47,6 +47,7 @@ def test_an_expression_may_have_names_and_count_days(expression, day):
     assert at.date().isoformat() == day
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("make", "field"),
     [

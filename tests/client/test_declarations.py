@@ -214,6 +214,7 @@ async def test_every_way_to_submit_by_name_gets_the_handlers_check_and_options(w
             assert await options_of(ff, await getattr(ways, name)(GOOD)) == wanted, name
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_declarations_can_be_read_in_python_over_http_and_on_the_command_line(ways):
     async with shop(ways.web.url) as ff:
@@ -421,6 +422,7 @@ def release(store, input_type, lane):
     return ff
 
 
+@pytest.mark.central
 async def test_a_withdrawn_canary_does_not_return_while_the_other_workers_restart():
     store = MemoryStore()
     async with release(store, str, "default") as old, release(store, int, "new") as canary:

@@ -162,6 +162,7 @@ async def test_an_open_descendant_or_reader_is_named(ff, sim):
     assert await ff.runs(kind="part").count() == 3
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @everywhere
 async def test_a_filter_deletes_the_other_runs_and_names_the_open_one(ff, sim, monkeypatch):

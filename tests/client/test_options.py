@@ -85,6 +85,7 @@ def test_python_has_the_listed_options():
     assert len(OPTIONS) == len(OPTION_NAMES)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("interface", ["ff.submit", "task.call", "ff.create_schedule", "flow.add"])
 async def test_a_python_interface_refuses_only_the_options_that_have_a_reason(interface):
     submissions, timing, accepted = Submissions({}, "default"), Every(timedelta(hours=1)).timing, set()

@@ -181,6 +181,7 @@ async def start(bed, name):
     )
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "story",
     [
@@ -317,6 +318,7 @@ async def without_settings(bed, kind, identity):
     await bed.store.commit(build_commit([work], working_set))
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("before", "limit"),
     [((), 12), ((limiting(20),), 20), ((limiting(20), ResetBudgetArgs(budget_id=BUDGET_ID)), 20)],

@@ -27,6 +27,7 @@ async def run_in(bed, situation):
     return Run(lambda: bed.engine, place.execution_id, NAMESPACE)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("situation", "error"),
     [

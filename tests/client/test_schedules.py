@@ -83,6 +83,7 @@ async def test_catch_up_decides_about_ticks_that_are_over_a_minute_late(
     assert named == (await schedule.view()).missed == 3 - len(times)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("when", "days"), [(Cron("* * * * *", catch_up="all"), 8), (Every(60, catch_up="all"), 3_000)]
 )
@@ -242,6 +243,7 @@ async def test_a_time_that_waits_for_its_jitter_is_missed_by_a_pause(ff, sim, be
     assert (begun, (await schedule.view()).missed) == ([], 1)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("overlap", ["skip", "cancel"])
 async def test_all_times_are_caught_up_that_another_process_has_ticked(ff, sim, begun, overlap):
     await ff.create_schedule("s", Every(HOUR, catch_up="all", overlap=overlap), "sweep")
@@ -372,6 +374,7 @@ async def test_a_backfill_after_a_change_runs_exactly_the_times_that_have_not_ru
     assert (counts, [at for at, _ in begun]) == ([3, 0, 0], [2, 4, 6, 1, 3, 5])
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_no_time_runs_again_after_more_changes_than_are_kept_apart(ff, sim, begun):
     schedule = await ff.create_schedule("s", Cron("0 * * * *"), "sweep")

@@ -43,6 +43,7 @@ async def count(ff):
     return len([run async for run in ff.runs()])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("repeats_all", [True, False])
 async def test_the_error_has_the_stored_runs_and_a_repetition_submits_only_the_rest(url, repeats_all):
     async with FlowFabric(url, layers=[LosingReplies]) as ff:

@@ -101,6 +101,7 @@ async def test_processes_add_to_the_same_hour_without_a_conflict(bed):
     assert metrics.registry.get_sample_value("ff_commit_total", {"outcome": "conflict"}) is None
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_a_failed_save_is_repeated_and_counts_once(bed, monkeypatch, is_applied):
     async with Engine(OpenStore(bed.store)) as engine:
@@ -128,6 +129,7 @@ async def test_an_hour_remembers_a_bounded_number_of_writers(bed, monkeypatch):
     assert hour.writers == (("b", 1), ("c", 1))
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_kinds_beyond_a_hundred_count_as_other_everywhere(bed):
     metrics, hour_at = Metrics(), bed.clock.now_ms

@@ -167,6 +167,7 @@ class Terms:
     b: int
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("value", [{"b": 2, "a": 1}, [1, 2], (1, 2), Terms(1, 2)])
 async def test_a_plain_input_lists_the_arguments_of_any_other_signature(ff, simulating, value):
     ff.handler(add)
@@ -236,6 +237,7 @@ async def test_the_declaration_describes_each_parameter(ff, simulating):
             await stranger(ff)("book", [{}, {}])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("args", "kwargs", "words"),
     [
@@ -426,6 +428,7 @@ def test_an_argument_that_would_not_arrive_intact_is_refused_by_name(ff):
         take.bind(object(), 1)
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_an_optional_parameter_that_no_input_fills_may_have_any_annotation(ff, simulating):
     @ff.handler

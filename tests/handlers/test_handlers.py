@@ -234,6 +234,7 @@ def test_a_callable_without_a_name_needs_one() -> None:
         FlowFabric("memory://").handler(Callables())
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("options", "words"),
     [

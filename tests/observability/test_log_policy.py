@@ -93,6 +93,7 @@ async def test_a_redaction_that_fails_stores_no_text_and_does_not_fail_the_run(s
     assert stored == ["the message is not stored, because redact_logs raised ValueError"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     "options", [{"library_logs": "httpx"}, {"library_logs": [log]}, {"redact_logs": "x"}]
 )

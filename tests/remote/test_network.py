@@ -176,6 +176,7 @@ async def test_a_submission_with_the_id_of_an_existing_run_is_a_duplicate(remote
     assert (await remote.submit("unserved", execution_id=run.execution_id)).duplicate
 
 
+@pytest.mark.central
 async def test_a_feed_continues_on_another_server_when_its_own_shuts_down(local, remote, network):
     old, is_waiting = Service(local.engine, ServerOptions()), asyncio.Event()
     successor, run = network.app, await local.submit("unserved")
@@ -197,6 +198,7 @@ async def test_a_feed_continues_on_another_server_when_its_own_shuts_down(local,
         assert (await asyncio.wait_for(event, PATIENCE_S)).execution_id == run.execution_id
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("url", "grace", "is_ignored"),
     [("http://localhost", 120, True), ("http://localhost", 0, False), ("memory://", 120, False)],
@@ -213,6 +215,7 @@ async def test_a_resent_claim_gets_the_executions_that_it_has_claimed(local, rem
     assert claimed == [run.execution_id for run in runs]
 
 
+@pytest.mark.central
 async def test_a_claim_that_is_resent_before_it_is_answered_claims_once(local):
     await local.submit_many("unserved", [1, 2])
     first, second = await asyncio.gather(*(local.engine.execute(CLAIM, request_id="same") for _ in range(2)))
@@ -220,6 +223,7 @@ async def test_a_claim_that_is_resent_before_it_is_answered_claims_once(local):
     assert first == second
 
 
+@pytest.mark.central
 async def test_a_resent_claim_gets_no_execution_whose_lease_has_ended(local, remote, network):
     cancelled, other = await local.submit_many("unserved", [1, 2])
     network.lose_reply("claim_batch", cancelled.cancel)
@@ -246,6 +250,7 @@ async def test_a_namespace_has_the_same_name_through_a_server(local, network, na
         assert await (await app.submit(answer)).result(PATIENCE_S) == 42
 
 
+@pytest.mark.central
 async def test_a_namespace_is_understood_in_latin_1_too(network):
     async with (
         FlowFabric("http://localhost", namespace="münchen") as app,

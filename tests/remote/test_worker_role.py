@@ -142,6 +142,7 @@ async def test_a_remote_worker_stops_an_attempt_that_takes_too_long(operator, re
         await result_of(operator, remote, hang)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("reason", ExpireReason)
 async def test_a_remote_worker_may_report_a_timeout_but_ends_nothing_that_is_not_due(
     operator, remote, reason
@@ -165,6 +166,7 @@ async def test_a_remote_worker_detaches_a_child_with_an_overlap_policy(operator,
     assert await result_of(operator, remote, parent) == [False, True]
 
 
+@pytest.mark.central
 async def test_a_remote_worker_cannot_cancel_the_run_of_another_submitter_through_an_overlap(
     operator, remote
 ):
@@ -181,6 +183,7 @@ async def test_a_remote_worker_cannot_cancel_the_run_of_another_submitter_throug
     assert await existing.state() == "waiting"
 
 
+@pytest.mark.central
 async def test_a_child_that_is_refused_for_a_lost_lease_is_detached_under_the_next(operator, remote):
     revoked = []
 

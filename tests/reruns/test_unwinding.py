@@ -80,6 +80,7 @@ async def test_no_call_in_a_finally_block_begins_or_writes(app, ending, did, pla
     assert [found.execution_id async for found in app.runs()] == [run.execution_id]
 
 
+@pytest.mark.central
 async def test_a_result_that_swallows_the_interrupt_is_not_stored(ending):
     async def body(task):
         with suppress(BaseException):

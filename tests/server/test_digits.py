@@ -63,6 +63,7 @@ submissions = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.central
 @submissions
 async def test_a_submitted_input_is_stored_compact_with_its_digits(post, engine, path, body):
     assert (await post(path, body, NUMBERS.replace(",", ",\t \n"))).is_success

@@ -97,6 +97,7 @@ async def test_a_run_that_stops_matching_meanwhile_is_left_out(client, engine, c
     assert json.loads(b"".join([chunk.data async for chunk in chunks]))["execution_id"] == kept
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("criteria", [ExecutionFilter(open=True), ExecutionFilter(state=PublicState.ACTIVE)])
 async def test_a_run_whose_lease_is_renewed_meanwhile_is_exported_once(monkeypatch, criteria):
     monkeypatch.setattr(exports, "PAGE_ROWS", 2)

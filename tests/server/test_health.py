@@ -136,6 +136,7 @@ async def test_one_audit_is_made_at_a_time(client: httpx.AsyncClient, service: S
     assert (await client.post("/v1/admin/audit")).status_code == 200
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(("root", "path"), [("/api", "/api/healthz"), ("/", "/healthz"), ("/he", "/healthz")])
 async def test_a_root_path_is_taken_away_only_as_whole_segments(root, path):
     async with Engine(MemoryStore()) as engine:

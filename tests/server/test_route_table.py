@@ -326,6 +326,7 @@ def streams(route):
     return EventText in route.statuses.values() or route.path.startswith("/ui/live/")
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("end", ["removed", "narrowed", "expired"])
 async def test_no_stream_or_long_poll_outlives_its_token(end, monkeypatch) -> None:
     expiring = msgspec.structs.replace(OWNER, expires_at=auth.wall_clock_ms() + HOUR_MS)

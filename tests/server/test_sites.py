@@ -70,6 +70,7 @@ async def test_a_probe_needs_no_token_for_head(engine) -> None:
         assert (await client.head("/healthz")).status_code == 200
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("tokens", "header", "first"),
     [

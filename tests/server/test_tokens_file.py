@@ -67,6 +67,7 @@ async def test_a_broken_file_keeps_the_last_good_tokens_until_it_is_repaired(fol
     assert str(followed.path) in record.message
 
 
+@pytest.mark.central
 async def test_a_signal_does_not_wait_for_the_next_poll(followed, monkeypatch, caplog) -> None:
     monkeypatch.setattr(tokens_file, "POLL_S", 3_600)
     caplog.set_level(logging.INFO)

@@ -230,6 +230,7 @@ async def test_branches_that_change_the_state_do_so_in_the_same_order_in_every_r
     assert (seen, await ff.state("a")) == ([[10, 20]] * 2, [10, 20])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("use", "lock", "words"),
     [
@@ -473,6 +474,7 @@ async def test_the_lock_of_a_submission_replaces_the_handlers_and_is_part_of_its
         await (await ff.submit(appender)).result()
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("lock", ["", "x" * 257, "a\nb", ["a"]])
 async def test_an_invalid_lock_is_refused_where_it_is_written(ff, sim, lock):
     with pytest.raises(InvalidInput, match="lock"):

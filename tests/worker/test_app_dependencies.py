@@ -81,6 +81,7 @@ async def test_a_providers_task_has_every_attribute_of_the_handlers(ff, sim):
     assert (count >= 11, different) == (True, [])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("use", [lambda task: task.step("x", int), lambda task: task.step_key])
 async def test_a_provider_cannot_make_a_step(ff, sim, use):
     def provider(task: SyncTask):
@@ -268,6 +269,7 @@ async def test_a_rollback_waits_for_a_dependency_that_fails(scope, is_async):
         assert (await run.state(), refunds, outages) == ("cancelled", [100], [])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("error", "fails_on_closing", "state", "paid"),
     [(Fatal("no such tenant"), False, "failed", []), (ConnectionError("gone"), True, "cancelled", [100])],

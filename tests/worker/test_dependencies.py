@@ -244,6 +244,7 @@ async def test_the_result_of_any_other_partial_is_passed_as_it_is(ff, sim):
     assert await (await ff.submit(use)).result() == [[0, 1], "nullcontext"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("scope", ["run", "worker"])
 async def test_a_provider_or_an_override_need_not_be_hashable(ff, sim, scope):
     @dataclass

@@ -117,6 +117,7 @@ def test_drift_fails_only_a_strict_check(check):
         assert (code, "drift: unchanged code gives 'charge'" in printed) == (1, True)
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize("inserted", ["usage", "notes"])
 def test_a_run_whose_steps_cannot_be_compared_is_not_counted_as_checked(check, shell, inserted):

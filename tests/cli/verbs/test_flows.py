@@ -137,6 +137,7 @@ def test_a_key_finds_the_first_flow(shell: Shell) -> None:
     assert second["members"] == first["members"]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("members", "words"),
     [

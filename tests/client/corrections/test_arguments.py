@@ -93,6 +93,7 @@ async def test_a_corrected_copy_of_stored_arguments_is_read_as_arguments(ff, sim
     assert await run.result() == [{"year": 2}, True]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("wrong", [{"where": {"year": "x"}}, {"where": {}, "dry": True}, {"dry_run": True}])
 async def test_corrected_arguments_are_checked_although_one_would_do(ff, sim, wrong):
     run = await ff.submit(purging(ff, dict[str, int]).bind({"year": 1}, dry_run=True))

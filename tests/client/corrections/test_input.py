@@ -196,6 +196,7 @@ async def test_failed_children_get_the_inputs_that_a_corrected_parent_computes(f
     assert not (await audit(sim.engine)).violations
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("codec", [None, Encrypt({"k1": bytes(32)})], ids=["plain", "encrypted"])
 async def test_an_approval_does_not_count_for_a_corrected_amount(simulating, codec):
     paid = []

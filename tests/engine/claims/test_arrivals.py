@@ -106,6 +106,7 @@ async def test_a_process_that_stops_right_after_submitting_still_names_its_work(
     assert await ran(ff) == [2]
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_more_work_than_is_followed_is_found(start):
     ff, numbers = await start(MemoryStore()), list(range(2 * arrivals.WAITING_MAX))

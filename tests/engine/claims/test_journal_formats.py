@@ -254,6 +254,7 @@ async def test_many_later_journals_leave_an_older_workers_queue_a_page_at_a_time
     assert len(commits) <= 2 * leases.PAGES_MAX + 1
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("kinds", [frozenset(), frozenset({KIND, "z"})], ids=["any kind", "its kinds"])
 async def test_an_older_worker_finds_the_queues_behind_those_of_a_later_format(bed, kinds, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.claims.planner.QUEUES_PER_READ", 1)

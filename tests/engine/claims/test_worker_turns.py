@@ -99,6 +99,7 @@ async def test_a_job_passes_from_a_full_and_a_dead_worker_to_an_idle_worker(flee
     assert rankings[0] == rankings[1] == [full.hired.instance_id, "dead", idle.hired.instance_id]
 
 
+@pytest.mark.central
 async def test_a_worker_with_a_spare_slot_that_reads_its_queue_waits_for_its_turn(fleet, monkeypatch):
     monkeypatch.setattr(roster, "TURN_MS", NEVER)
     client = await fleet.app()

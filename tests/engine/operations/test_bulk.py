@@ -59,6 +59,7 @@ async def die_after_commit(bed, monkeypatch, number):
             await complete_bulk(bed.engine, REPLAY)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("number", range(1, 8))
 async def test_the_duty_finishes_it_and_replays_nothing_twice_that_has_failed_again(bed, monkeypatch, number):
     ids = await failures(bed, 3)

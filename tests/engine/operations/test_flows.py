@@ -62,6 +62,7 @@ async def test_a_broken_member_does_not_stop_the_duty_that_cancels(bed):
     assert await bed.state(flow.ids["b"]) is PublicState.CANCELLED
 
 
+@pytest.mark.central
 @pytest.mark.scenario("FLOW-026")
 @pytest.mark.parametrize("damage", ["gone", "other ends", "unknown"])
 async def test_a_corrupt_graph_is_never_passed_over(bed, damage):
@@ -81,6 +82,7 @@ async def test_a_corrupt_graph_is_never_passed_over(bed, damage):
     assert isinstance(await bed.refused(listing), errors.StoreCorrupt)
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_more_edges_than_one_commit_sees_to_are_resolved_in_pieces(bed):
     names = "".join(chr(0x4E00 + number) for number in range(PER_DELIVERY + 5))

@@ -293,6 +293,7 @@ class TestSummaries:
         execution_id = await bed.create()
         assert await summaries(bed, cursor="") == [[execution_id]]
 
+    @pytest.mark.central
     @pytest.mark.parametrize("cursor", ["17", "~a", "x~a", "1.5~a", "--1~a", "²~a", f"{10**18}~a", "17 ~a"])
     async def test_a_malformed_cursor_is_refused(self, bed, cursor):
         refusal = await bed.refused(ListExecutionSummariesArgs(cursor=cursor))

@@ -336,6 +336,7 @@ async def blocked_by_quota(bed):
     return waiting, bed.complete(claim)
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("block", [blocked_by_budget, blocked_by_quota])
 async def test_work_that_could_not_be_let_go_is_let_go_later(block):
     store = KeepingStore(MemoryStore())
@@ -545,6 +546,7 @@ async def test_waiters_in_an_idle_lane_leave_a_quotas_slot_to_another_lane(bed, 
     assert await claim_some(bed) == [last]
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("passes", [1, 2, 3])
 async def test_concurrent_passes_that_saw_no_waiter_do_not_strand_one_that_arrives_later(bed, passes):
     quota_id = await new_quota(bed, rate=1)

@@ -387,6 +387,7 @@ async def test_each_panel_of_a_chart_has_a_labelled_scale(client, ff, sim):
     assert "No run of this handler" in await read(client, "/ui/kinds?kind=hold")
 
 
+@pytest.mark.central
 async def test_the_kinds_page_shows_a_hook_that_reports_a_first_failure():
     ff, told = FlowFabric("memory://"), []
 

@@ -126,6 +126,7 @@ async def test_the_cookie_is_guarded_and_opens_nothing_of_the_api(client):
     assert (await client.get("/v1/view/lanes", headers={"Cookie": cookie})).status_code == 401
 
 
+@pytest.mark.central
 async def test_a_session_ends_and_cannot_be_prolonged(client, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.sessions.SESSION_S", -1)
     session = (await sign_in(client, "operator")).cookies["flowfabric_session"]

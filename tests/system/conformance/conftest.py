@@ -17,3 +17,5 @@ def pytest_itemcollected(item):
         item.add_marker("essential")
     elif hasattr(ModelConformance, item.originalname):
         item.add_marker("exhaustive")
+    elif item.path.name == "test_memory.py":
+        item.add_marker("central")

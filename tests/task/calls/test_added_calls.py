@@ -61,6 +61,7 @@ async def test_compensations_run_with_their_values_and_the_added_call_has_no_eff
         assert (await run.notes(), await ff.runs(tags={"phase": "new"}).count(), cost.own) == ({}, 0, {})
 
 
+@pytest.mark.central
 @everywhere
 @pytest.mark.parametrize("add", ADDITIONS)
 async def test_a_rollback_passes_over_added_calls_on_every_store(simulating, add):

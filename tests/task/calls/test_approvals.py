@@ -288,6 +288,7 @@ async def test_an_approval_that_loses_a_race_leaves_the_inbox(ff, sim):
     assert await inbox(ff) == []
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("options", "words"),
     [

@@ -48,6 +48,7 @@ async def open_approval(ff):
     return approval
 
 
+@pytest.mark.central
 @everywhere
 @pytest.mark.parametrize("verb", ["approve", "refuse"])
 async def test_the_approved_arguments_come_back_in_their_types(ff, simulating, verb):

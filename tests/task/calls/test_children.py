@@ -87,6 +87,7 @@ async def test_a_parent_waits_without_a_worker_and_its_explanation_names_the_chi
     assert await run.result() == 9
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_map_is_one_entry_and_one_wake_up(sim):
     numbers = range(rules.RESULTS_PER_PAGE + 1)

@@ -467,6 +467,7 @@ async def test_a_pause_repeats_no_call_of_the_step_that_it_interrupts(ff, sim, p
     assert len(paid) == count
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_pause_repeats_no_call_outside_steps(ff, sim, paid):
     await team(ff, on_hard_limit="pause", reset_every=DAY)

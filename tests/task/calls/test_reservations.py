@@ -404,6 +404,7 @@ async def test_a_waiting_reservation_is_refused_once_new_settings_would_refuse_i
     assert (await run.state(), billed) == ("failed", [])
 
 
+@pytest.mark.central
 @pytest.mark.parametrize("crossing", ["report", "lapse"])
 async def test_a_soft_limit_publishes_one_event_however_it_is_crossed(sim, crossing):
     async def body(task):

@@ -261,3 +261,14 @@ async def test_a_header_only_lengthens_the_backoff_of_a_handler(ff, in_step, hea
 
     assert await provider.serve(ff, handler) == "answer"
     assert provider.seconds == [0, second]
+
+
+async def test_a_rerun_during_a_backoff_does_not_shorten_it(ff):
+    provider = Provider(ConnectionError())
+
+    @ff.handler
+    async def handler(task: Task):
+        await asyncio.gather(task.with_options(retries=1, backoff=600).step("ask", provider), task.sleep(60))
+
+    await provider.serve(ff, handler)
+    assert provider.seconds == [0, 600]

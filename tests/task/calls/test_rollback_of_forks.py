@@ -106,6 +106,7 @@ async def test_steps_that_a_completed_run_rests_on_are_never_undone(ff, sim, ban
     assert (await other.state(), bank.count("refund")) == ("cancelled", 0)
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_dropped_run_cannot_continue_from_steps_that_its_fork_has_undone(ff, sim, bank):
     original, fork = await family(ff, sim, "label")

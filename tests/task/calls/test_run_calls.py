@@ -601,6 +601,7 @@ async def test_a_task_that_outlives_its_handler_still_submits(ff, sim):
 # Plain handlers, other event loops and other stores
 
 
+@pytest.mark.central
 @pytest.mark.slow
 def test_a_plain_handler_journals_the_calls_of_a_blocking_app():
     ff = with_helpers(sync.FlowFabric("memory://"))
@@ -660,6 +661,7 @@ async def test_a_plain_handler_may_call_from_an_event_loop_of_its_own(ff, simula
         assert (await run.result(), done) == ([1] * count, {1: count})
 
 
+@pytest.mark.central
 @pytest.mark.slow
 async def test_a_run_in_another_store_is_polled(ff, sim):
     with sync.FlowFabric("memory://") as other_app:

@@ -143,6 +143,7 @@ def test_no_method_of_a_value_is_called(read, base):
     assert calls == []
 
 
+@pytest.mark.central
 @both
 def test_a_longer_table_takes_no_more_calls(read):
     def cost(rows):

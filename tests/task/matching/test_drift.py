@@ -230,6 +230,7 @@ async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simul
             await run.waive()
 
 
+@pytest.mark.central
 @pytest.mark.parametrize(
     ("old", "is_held"), [(CALLS["submission"], True), (CALLS["step"], False)], ids=["submission", "step"]
 )

@@ -168,6 +168,7 @@ async def test_a_loop_that_collects_its_errors_repeats_only_the_failed_item(ff, 
     assert did == ["b", "B", "c", "C", "a", "A"]
 
 
+@pytest.mark.central
 async def test_work_beside_a_failing_task_is_no_reaction(ff, sim, did):
     charge, numbers = failing(1), itertools.count()
 
