@@ -117,3 +117,13 @@ async def test_searching_reasons_does_not_spell_out_a_token(shown):
     for guess, is_found in guesses.items():
         seen = await told(ff, Role.READ, f"/v1/view/executions?reason={guess}")
         assert (run.execution_id in seen) == is_found
+
+
+async def test_a_submitter_sees_no_token_in_an_input(shown):
+    ff, _, secrets = shown
+    run = await ff.submit("notify", ["please answer", secrets["token"]])
+    text = await told(
+        ff, Role.SUBMIT, "/v1/commands/read_run", {"execution_id": run.execution_id, "with_input": True}
+    )
+    assert "please answer" in text
+    assert secrets["mac"] not in text
