@@ -245,3 +245,16 @@ async def test_a_strict_app_lets_no_new_submission_pass_a_recorded_one(simulatin
         await sim.advance(130)
         assert await ff.runs(held_back=True).count() == is_held
         assert await ff.runs(kind="post").count() == (not is_held)
+
+
+async def test_steps_that_change_a_shared_argument_have_no_drift(simulating):
+    async def body(task):
+        seen = []
+        for name in ("first", "second"):
+            await task.step(name, lambda items: items.append(1), seen)
+
+    ff = app_with(body, strict=True)
+    async with simulating(ff) as sim:
+        run = await ff.submit("job")
+        await sim.advance(130)
+        assert (await run.state(), await drift_of(sim, run)) == ("completed", [])
