@@ -6,6 +6,7 @@ import gc
 import itertools
 import sys
 from functools import cache
+from hashlib import sha256
 
 import pytest
 import starlette.routing
@@ -68,7 +69,8 @@ def pytest_configure():
     starlette.routing.compile_path = cache(starlette.routing.compile_path)
     parser.build_parser = cache(parser.build_parser)
     parser.adapt_parser = _adapt_unshared_parser
-    worker.release_of = cache(worker.release_of)  # it reads the status of every loaded module's file
+    modules = worker.release_of(frozenset())  # it reads the status of every loaded module's file
+    worker.release_of = lambda kinds: sha256(repr((modules, sorted(kinds))).encode()).hexdigest()[:16]
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -101,16 +103,12 @@ def tmp_path(tmp_path_factory):
     return tmp_path_factory.mktemp(f"test-{next(_folders)}", numbered=False)
 
 
-@pytest.fixture
-def no_garbage():
-    """Free the futures of earlier tests now, because asyncio logs those that have an unread error."""
-    gc.collect()
-
-
-@pytest.fixture
-def caplog(no_garbage, caplog):
-    """As pytest's, without records that an earlier test has caused."""
-    return caplog
+@pytest.fixture(autouse=True)
+def no_garbage(request):
+    """Free earlier tests' futures before a test that reads the log: asyncio logs their unread errors."""
+    if "caplog" in request.fixturenames:
+        gc.collect()
+        gc.freeze()  # The survivors are modules and caches, which the next collection need not visit.
 
 
 @pytest.fixture
