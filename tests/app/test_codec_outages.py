@@ -129,6 +129,7 @@ async def test_what_a_run_sends_outlasts_a_failed_write(sim, ff, bucket, call):
     assert bucket.names()
 
 
+@pytest.mark.slow
 async def test_a_stalled_bucket_with_no_thread_left_stops_no_other_run(bucket, monkeypatch):
     monkeypatch.setattr(codecs, "THREADS_MAX", 2)
     ff = FlowFabric("memory://", codec=[Encrypt({"one": bytes(32)}), bucket])

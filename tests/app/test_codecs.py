@@ -251,7 +251,6 @@ async def test_a_run_is_held_back_while_decode_fails_and_then_continues(part):
         assert await run.result() == value
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_if_encode_fails_nothing_is_submitted_and_a_step_is_not_repeated():
     codec, calls = Compress(), []
@@ -276,6 +275,7 @@ async def test_if_encode_fails_nothing_is_submitted_and_a_step_is_not_repeated()
     assert calls == [1]
 
 
+@pytest.mark.slow
 async def test_idempotency_keys_compare_plain_values_also_after_a_rotation(tmp_path):
     url, results = f"sqlite:///{tmp_path}/app.db", []
     for keys in ({"old": OLD}, {"new": NEW, "old": OLD}):
@@ -437,7 +437,6 @@ async def test_two_sweeps_remove_only_the_blobs_that_nothing_refers_to(simulatin
     assert (tmp_path / "blobs" / "notes.txt").exists()
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_workers_sweep_once_a_day_and_never_the_blobs_of_another_store(tmp_path, monkeypatch):
     monkeypatch.setattr(blob_sweeps, "CHECK_S", 0.01)

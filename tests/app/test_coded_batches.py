@@ -73,6 +73,7 @@ async def test_a_wrong_item_is_refused_in_a_transaction(tmp_path):
         assert await served.runs().count() == 2
 
 
+@pytest.mark.slow
 async def test_a_wrong_item_from_before_the_declaration_holds_its_batch_back_with_a_remedy(ff):
     handler = ff.handler(lock="a", overlap=BATCH)(total)
     async with simulate(ff) as sim:

@@ -38,6 +38,7 @@ async def failure_of(ff, function):
     return str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [False, True])
 @pytest.mark.parametrize("method", ["step", "on_rollback"])
 @pytest.mark.parametrize(

@@ -73,6 +73,7 @@ def test_memory_does_not_grow_with_the_file(monkeypatch, chunk):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_each_refused_line_is_named_and_the_others_are_submitted(shell, monkeypatch):
     monkeypatch.setattr(module, "BATCH_LINES", 2)
     ff = FlowFabric()

@@ -105,6 +105,7 @@ def test_the_version_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("flowfabric ")
 
 
+@pytest.mark.slow
 def test_the_reference_has_every_verb_option_code_and_variable() -> None:
     page = render_cli_reference()
     for verb in VERBS:

@@ -122,6 +122,7 @@ def test_a_mistyped_dimension_stays_unknown_after_its_limit_is_set(shell):
         assert (shell.err.count("warning"), "Did you mean 'tokens'?" in shell.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_a_schedule_of_an_unknown_handler_gets_the_warning_of_submit(shop):
     for command in ("submit ordre", "schedule create s ordre --every 1w", "schedule change s --every 1d"):
         shop.out(*command.split())

@@ -114,6 +114,7 @@ async def test_nothing_of_a_deleted_run_is_left_and_other_runs_are_untouched(ff,
     assert (again.duplicate, await again.result(), await other.state()) == (False, "other content", "failed")
 
 
+@pytest.mark.slow
 @everywhere
 async def test_open_runs_children_and_flow_members_are_refused(ff, sim):
     waiting, parent = await ff.submit("order", MARKER), await ff.submit("part", {"text": MARKER, "depth": 1})
@@ -184,6 +185,7 @@ async def test_a_filter_deletes_the_other_runs_and_names_the_open_one(ff, sim, m
     assert [item[0].partition("/")[0] for item in left if not isinstance(item, dict)] == ["bulk"] * 2
 
 
+@pytest.mark.slow
 @everywhere
 async def test_forks_detached_children_state_and_budgets_stay(ff, sim):
     budget = await ff.create_budget("all", hard={"cents": 100})

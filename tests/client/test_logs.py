@@ -230,7 +230,6 @@ async def test_each_attempt_keeps_its_newest_records_and_cuts_long_ones(ff, sim)
     assert await sim.engine.store.read_frames(f"{run.execution_id}/0/log") == []
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_many_large_records_are_all_stored_before_the_run_ends(ff, sim):
     @ff.handler

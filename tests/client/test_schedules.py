@@ -83,7 +83,7 @@ async def test_catch_up_decides_about_ticks_that_are_over_a_minute_late(
     assert named == (await schedule.view()).missed == 3 - len(times)
 
 
-@pytest.mark.central
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("when", "days"), [(Cron("* * * * *", catch_up="all"), 8), (Every(60, catch_up="all"), 3_000)]
 )
@@ -243,7 +243,6 @@ async def test_a_time_that_waits_for_its_jitter_is_missed_by_a_pause(ff, sim, be
     assert (begun, (await schedule.view()).missed) == ([], 1)
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("overlap", ["skip", "cancel"])
 async def test_all_times_are_caught_up_that_another_process_has_ticked(ff, sim, begun, overlap):
     await ff.create_schedule("s", Every(HOUR, catch_up="all", overlap=overlap), "sweep")
@@ -354,6 +353,7 @@ async def test_a_backfill_runs_the_times_of_a_deleted_schedule_again_once_they_h
     assert begun == [(1, 1), (2, 2), (1, 2.25), (2, 2.5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hours", "cancelled"), [(0.25, 0), (99, 3)])
 async def test_cancel_skips_no_missed_time_and_gives_each_a_full_period(ff, sim, begun, hours, cancelled):
     await ff.create_schedule("s", Every(HOUR, overlap="cancel", catch_up="all"), "sweep", hours)
@@ -374,7 +374,6 @@ async def test_a_backfill_after_a_change_runs_exactly_the_times_that_have_not_ru
     assert (counts, [at for at, _ in begun]) == ([3, 0, 0], [2, 4, 6, 1, 3, 5])
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_no_time_runs_again_after_more_changes_than_are_kept_apart(ff, sim, begun):
     schedule = await ff.create_schedule("s", Cron("0 * * * *"), "sweep")
@@ -585,6 +584,7 @@ async def test_replays_take_turns_unless_the_schedule_allows_overlap(ff, sim, be
     assert await ff.runs(state="completed").count() == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overlap", "expected"),
     [("skip", [(8, 14)]), ("queue", [(8, 14), (13.5, 15)]), ("cancel", [(8, 13.5), (13.5, 14.5)])],

@@ -127,7 +127,6 @@ async def test_the_eight_oldest_steps_are_reported_and_a_failed_one_disappears()
         await run.result()
 
 
-@pytest.mark.central
 @pytest.mark.realtime
 @pytest.mark.slow
 async def test_a_step_that_blocks_the_event_loop_is_reported_by_the_watchdog(tmp_path):

@@ -105,6 +105,7 @@ async def test_a_handler_learns_the_same_stored_runs_in_every_run(ff, sim):
     assert seen == [([stored], [0])] * 2
 
 
+@pytest.mark.slow
 async def test_a_call_that_failed_for_a_wrong_input_is_new_work_when_it_is_made_again():
     store = MemoryStore()
     async with FlowFabric(store=store) as shop, FlowFabric(store=store) as web:

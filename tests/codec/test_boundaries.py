@@ -148,7 +148,6 @@ def test_a_reader_that_demands_another_type_does_not_get_an_unvalidated_result()
         decode_result(*encode_result("text", int, "step"), int, is_own_type=False)
 
 
-@pytest.mark.central
 def test_the_blocking_api_keeps_values_too():
     app = sync.FlowFabric()
     seen = []
@@ -213,7 +212,6 @@ async def test_notes_frames_and_untyped_steps_hold_plain_data(ff, sim):
     ]
 
 
-@pytest.mark.central
 async def test_the_run_of_an_agent_can_be_one_step(ff, sim):
     agent, seen = Agent(TestModel(custom_output_text="hello")), []
 

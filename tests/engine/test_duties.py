@@ -70,6 +70,7 @@ async def delayed(bed, count):
     return [one.execution_id for one in args]
 
 
+@pytest.mark.slow
 async def test_a_sweep_does_everything_that_is_due_and_nothing_else(bed):
     due = await delayed(bed, 2 * PAGE + 3)
     bed.clock.advance(500)

@@ -129,7 +129,6 @@ async def test_an_hour_remembers_a_bounded_number_of_writers(bed, monkeypatch):
     assert hour.writers == (("b", 1), ("c", 1))
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_kinds_beyond_a_hundred_count_as_other_everywhere(bed):
     metrics, hour_at = Metrics(), bed.clock.now_ms

@@ -198,7 +198,6 @@ MISFITS = [
 ]
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(("value", "words"), MISFITS)
 async def test_a_plain_input_that_does_not_fit_is_refused_or_held_back(ff, simulating, value, words):
     async with simulating(ff) as sim:

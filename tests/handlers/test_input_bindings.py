@@ -166,7 +166,6 @@ async def test_an_input_keeps_its_meaning_or_is_held_back(change, door):
             assert len(calls) == 1
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("change", ["default added", "last removed", "optional one named", "class named"])
 async def test_an_encrypted_input_by_name_keeps_its_meaning(change):
     (before, value, after, expected), calls, codec = CHANGES[change], [], Encrypt({"only": bytes(32)})
@@ -286,6 +285,7 @@ async def test_a_key_finds_arguments_by_name_after_a_default_is_added(before):
                 assert (await ff.submit("notify", NAMED, idempotency_key=key)).duplicate
 
 
+@pytest.mark.slow
 async def test_documents_and_commands_can_name_arguments_that_could_be_the_first():
     calls, call, text = [], {"kind": "notify", "arguments": NAMED}, json.dumps(NAMED)
     async with deployed(app("user, channel='mail'", calls)) as at:

@@ -34,6 +34,7 @@ def submitters(ff, handler):
     ]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("options", [{"lane": "post", "retries": 1}, {"lock": "a", "overlap": Debounce(5)}])
 async def test_a_call_is_one_submission_whichever_form_comes_first(ff, simulating, options):

@@ -126,7 +126,6 @@ CONSTRAINED = [
 ]
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("is_single", [True, False])
 @pytest.mark.parametrize(("hint", "default", "valid", "invalid"), CONSTRAINED)
 def test_a_constraint_refuses_only_what_violates_it_and_no_run_that_has_begun(

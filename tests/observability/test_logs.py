@@ -227,6 +227,7 @@ def test_an_ordinary_traceback_is_pythons_own() -> None:
     assert TextLines().formatException(info) == logging.Formatter().formatException(info)
 
 
+@pytest.mark.slow
 def test_every_logger_of_ours_escapes() -> None:
     source = "".join(path.read_text() for path in Path(logs.__file__).parents[1].rglob("*.py"))
     assert set(re.findall(r'getLogger\("(flowfabric[^"]*)"\)', source)) <= set(logs.OWN_LOGGERS)

@@ -24,6 +24,7 @@ def internals(loop):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_the_hooks_work_and_are_removed_with_the_last_worker(new_loop):
     async def main():
@@ -44,6 +45,7 @@ def test_the_hooks_work_and_are_removed_with_the_last_worker(new_loop):
         runner.run(main())
 
 
+@pytest.mark.slow
 async def test_every_check_passes_with_eager_tasks_where_python_has_them(ff, monkeypatch):
     monkeypatch.setattr(hook_checks, "_results", {})
     asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))

@@ -307,7 +307,6 @@ BELONGINGS = {
 }
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("belonging", BELONGINGS)
 async def test_a_heartbeat_that_only_reports_does_not_keep_the_worker(ff, sim, monkeypatch, belonging):
     answers, search = [], background._may_call

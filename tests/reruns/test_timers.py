@@ -342,7 +342,6 @@ async def test_a_callback_comes_between_the_same_two_waits_in_every_run(ff, sim)
     assert await (await ff.submit(poll)).result() == 2
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("added", ["note", "step", "timeout"])
 async def test_a_timeout_stays_fired_when_a_deployment_adds_calls_before_it(sim, did, added):
     def order_with(addition):

@@ -51,7 +51,6 @@ CALLS = {
 }
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("place", ["handler", "background task"])
 async def test_no_call_in_a_finally_block_begins_or_writes(app, ending, did, place):
     refused = []

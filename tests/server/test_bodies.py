@@ -45,7 +45,6 @@ HARMFUL = {
 }
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("name", HARMFUL)
 async def test_a_body_that_is_meant_to_harm_is_refused(client: httpx.AsyncClient, name: str) -> None:
     answer = await client.post("/v1/runs", content=HARMFUL[name], headers=JSON_HEADERS)

@@ -190,6 +190,7 @@ BY_ID = ("/v1/executions?partition=7&", "/v1/view/suspended?", "/v1/view/flows?"
 """Lists whose cursors name what they continue behind."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", BY_ID)
 async def test_a_cursor_of_another_namespace_leads_to_the_same_page_as_an_unknown_one(path: str) -> None:
     """Between the ids is nothing of the caller's, so all of them have to lead to the same page."""

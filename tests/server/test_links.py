@@ -222,6 +222,7 @@ class Verdict(msgspec.Struct):
     approved: bool
 
 
+@pytest.mark.slow
 async def test_a_handler_makes_a_link_and_the_answer_has_to_fit() -> None:
     ff = FlowFabric("memory://", store=MemoryStore())
     links: asyncio.Queue[str] = asyncio.Queue()

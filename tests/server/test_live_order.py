@@ -3,6 +3,7 @@
 from functools import partial
 from itertools import groupby, pairwise
 
+import pytest
 from msgspec.structs import replace
 
 from flowfabric import FlowFabric, Retry, Task
@@ -100,6 +101,7 @@ async def test_the_active_state_precedes_the_frames_of_its_attempt():
     assert names == ["state", "frame"]
 
 
+@pytest.mark.slow
 async def test_the_live_route_puts_frames_between_the_events_around_them(monkeypatch):
     monkeypatch.setattr(sources, "PAGE_ROWS", 2)
     ff = app()

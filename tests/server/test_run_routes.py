@@ -237,6 +237,7 @@ async def test_a_malformed_parameter_is_refused_even_if_another_makes_it_needles
     assert (await api.get("/v1/changes?worker=w&topics=all")).status_code == 400
 
 
+@pytest.mark.slow
 async def test_request_ids(api):
     """The server accepts exactly the characters that its OpenAPI document allows."""
     parameters = openapi_document()["paths"]["/v1/commands/ping"]["post"]["parameters"]
@@ -246,6 +247,7 @@ async def test_request_ids(api):
         assert (response.status_code, bool(re.match(pattern, key))) == (status, status == 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["signals", "requests"])
 async def test_a_path_below_a_key_is_also_a_key_and_has_no_further_methods(ff, sim, api, action):
     run, _ = await started(ff, sim, idempotency_key=f"7/{action}/paid")

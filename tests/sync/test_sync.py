@@ -207,6 +207,7 @@ class TestTheLoop:
             with pytest.raises((errors.Unavailable, RuntimeError)):
                 waiting.result(PATIENCE_S)
 
+    @pytest.mark.slow
     def test_any_thread_may_stop_a_worker(self) -> None:
         with FlowFabric(store=MemoryStore()) as app, ThreadPoolExecutor(1) as threads:
             worker = app.worker()

@@ -257,7 +257,6 @@ async def test_a_hook_is_given_over_http_and_linked_on_the_page(ff, sim):
     assert (len(seen), "Failure hook" in page.text) == (1, True)
 
 
-@pytest.mark.central
 @pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("is_coded", [False, True], ids=["plain", "coded"])

@@ -76,7 +76,6 @@ async def test_a_paused_run_does_not_let_the_others_change_places(ff, sim):
     assert seen == list(range(1, len(runs)))
 
 
-@pytest.mark.central
 async def test_a_corrupt_record_does_not_let_the_others_change_places(ff, sim, monkeypatch):
     seen, runs = [], []
 

@@ -230,7 +230,6 @@ async def test_branches_that_change_the_state_do_so_in_the_same_order_in_every_r
     assert (seen, await ff.state("a")) == ([[10, 20]] * 2, [10, 20])
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(
     ("use", "lock", "words"),
     [
@@ -580,6 +579,7 @@ async def test_a_fork_that_a_changed_state_fails_runs_the_compensations_that_wer
     assert ledger == [("charge", None), ("refund", None)]
 
 
+@pytest.mark.slow
 async def test_a_replayed_parent_does_not_repeat_the_steps_of_a_child_whose_state_has_changed(ff, sim):
     charges = []
 

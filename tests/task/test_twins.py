@@ -83,7 +83,6 @@ def differences(async_method, sync_method):
     return names
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("twins", TWINS.values(), ids=TWINS)
 def test_twins_have_the_same_methods_with_the_same_parameters(twins):
     async_methods, sync_methods = map(public_methods, twins)

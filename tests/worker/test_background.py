@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import suppress
 
+import pytest
+
 from flowfabric import FlowFabric
 
 
@@ -17,6 +19,7 @@ def app_that_takes(seconds):
     return ff, started
 
 
+@pytest.mark.slow
 async def test_the_end_of_the_block_lets_running_handlers_finish():
     ff, started = app_that_takes(0.02)
     async with ff:

@@ -24,6 +24,7 @@ def in_branches(task: SyncTask) -> int:
     return min(*task.gather(shorten, shorten), shorten())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [shorten, in_loop, in_provider, in_branches])
 async def test_runs_and_threads_inherit_the_workers_precision_and_keep_their_changes(ff, function):
     handler = ff.handler(function)

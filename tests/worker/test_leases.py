@@ -503,7 +503,6 @@ async def test_after_an_outage_a_worker_renews_its_leases_before_it_claims():
     assert begun == [0]
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_a_handler_that_ignores_its_timeout_expires_long_before_its_next_renewal(app):
     may_end = asyncio.Event()

@@ -206,6 +206,7 @@ async def test_a_resident_handler_forgets_a_lost_step(scene):
         assert await scene.result_after_loss(run) == 1
 
 
+@pytest.mark.slow
 async def test_a_failover_that_loses_nothing_interrupts_no_step(scene):
     @scene.workers.handler
     async def work(task: Task) -> None:

@@ -39,7 +39,7 @@ async def test_runs_by_name_use_their_quota_exactly(ff, sim, limit, quota_key, m
     assert hours == sorted([0, 1, 2] * limit)
 
 
-@pytest.mark.central
+@pytest.mark.slow
 @pytest.mark.parametrize("quota_key", [None, "tenant"])
 async def test_runs_that_waited_for_their_lock_count_when_they_start(ff, sim, quota_key):
     hours = []

@@ -41,6 +41,7 @@ def chat_on(ff, starts, **options):
     return chat
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_resident_handler_starts_once_across_every_kind_of_wait(simulating):
     ff, starts, tries = FlowFabric(), [], []

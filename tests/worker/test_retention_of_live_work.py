@@ -61,6 +61,7 @@ async def test_a_detached_child_is_kept_until_its_submitter_has_ended(sim, size)
     assert await (await ff.submit(late_reader, size)).result() == size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2], ids=["fork", "fork of a fork"])
 @pytest.mark.parametrize("how", ["attached", "detached", "in a flow"])
 async def test_the_children_of_an_original_are_kept_for_its_forks(sim, how, depth):
@@ -77,6 +78,7 @@ async def test_the_children_of_an_original_are_kept_for_its_forks(sim, how, dept
     assert await (await run.fork("fork here", input=f"{how} late")).result() == 20_000
 
 
+@pytest.mark.slow
 async def test_a_flow_is_kept_for_the_fork_of_a_member(sim):
     flow = ff.flow("exports")
     flow.add(member, input=False, after=[flow.add(export, 1)])
@@ -112,6 +114,7 @@ async def printer(task: Task, how: str) -> int:
     return len(await run.result())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["submitted", "detached"])
 async def test_a_run_is_kept_for_the_replay_of_its_failed_submitter(sim, how):
     run = await ff.submit(printer, how)

@@ -394,7 +394,6 @@ async def test_only_a_failure_without_a_retry_is_logged_as_an_error(
     assert [record.levelno for record in told] == [logging.INFO, logging.ERROR]
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_a_handler_hears_nothing_of_a_store_that_was_replaced(tmp_path: Path) -> None:
     async with FlowFabric(f"sqlite:///{tmp_path}/work.db") as app:

@@ -10,7 +10,6 @@ from flowfabric import Cron, Every, FlowFabric
 from flowfabric.testing import simulate
 
 
-@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.realtime
 async def test_the_next_run_begins_when_the_thread_of_an_expired_run_has_stopped():

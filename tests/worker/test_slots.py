@@ -75,7 +75,6 @@ async def test_a_handler_that_is_at_work_elsewhere_keeps_its_place(app: FlowFabr
     assert seen == ["computed", "child"]
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_flows_streams_and_plain_handlers_leave_room_too(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/work.db?synchronous=NORMAL"

@@ -278,6 +278,7 @@ async def test_unfinished_work_is_released_and_continues_on_another_worker(app: 
     assert runs == [(0, False), (0, False), (0, True)]
 
 
+@pytest.mark.slow
 async def test_work_claimed_while_the_worker_stopped_is_released_unstarted(app: FlowFabric) -> None:
     started: list[int] = []
 

@@ -57,6 +57,7 @@ async def test_the_same_times_run_whichever_processes_were_away(
     assert await ff.runs(state="completed").count() == len(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", OVERLAPS)
 @pytest.mark.parametrize(("catch_up", "first"), [("latest", 120), ("none", 125), ("all", 5)])
 async def test_a_short_period_runs_the_times_of_the_last_minute_too(ff, sim, overlap, catch_up, first):

@@ -3,10 +3,13 @@
 import sys
 from types import SimpleNamespace
 
+import pytest
+
 from flowfabric import sync
 from flowfabric.codec import Offload
 
 
+@pytest.mark.slow
 def test_a_blob_is_shown_by_its_size_and_removed_by_the_second_sweep_if_unused(shell, tmp_path, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.blob_sweeps.AGE_MS_MIN", 0)
     codec, url = Offload(tmp_path / "blobs", above=0), f"sqlite:///{tmp_path}/blobs.db"

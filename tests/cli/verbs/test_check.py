@@ -53,6 +53,7 @@ def test_an_execution_that_would_be_held_back_is_listed_and_fails_the_check(shel
     assert shell.state(waiting) == "suspended"
 
 
+@pytest.mark.slow
 def test_executions_that_cannot_be_checked_are_named(shell, waiting):
     shell.submit("other")
     assert shell.run("check", "releases:broken") == (0, "")
@@ -106,7 +107,6 @@ def test_a_renamed_step_fails_the_check_without_a_version(check, inserted):
     assert (check(body), charges) == ((0, ""), [])
 
 
-@pytest.mark.central
 @pytest.mark.slow
 def test_drift_fails_only_a_strict_check(check):
     def body(task):
@@ -117,7 +117,6 @@ def test_drift_fails_only_a_strict_check(check):
         assert (code, "drift: unchanged code gives 'charge'" in printed) == (1, True)
 
 
-@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize("inserted", ["usage", "notes"])
 def test_a_run_whose_steps_cannot_be_compared_is_not_counted_as_checked(check, shell, inserted):

@@ -90,7 +90,6 @@ def test_show_is_short_unless_all_is_asked_for(shell, ff):
     assert "step-0 " in shell.out("show", own, "--all")
 
 
-@pytest.mark.central
 def test_delete_counts_and_asks_also_for_ids(shell, ff, monkeypatch):
     first, second = (ended(ff, "order", "1") for _ in range(2))
     assert shell.run("delete", first)[0] == 1

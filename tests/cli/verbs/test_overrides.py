@@ -3,7 +3,6 @@
 import pytest
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(
     ("verb", "creation", "change", "setting", "shown"),
     [

@@ -215,6 +215,7 @@ async def test_a_replay_compares_only_the_compensations_of_the_old_input(ff, sim
     await run.result()
 
 
+@pytest.mark.slow
 async def test_under_encryption_the_digest_is_keyed(simulating):
     fingerprints = []
     for key in (bytes(32), b"1" * 32):

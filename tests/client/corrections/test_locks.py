@@ -90,7 +90,6 @@ async def test_a_correction_names_its_lock_or_leaves_it_to_the_handler(ff, sim, 
     assert await (await correct(run, door, input=deposit.bind("b", 5), lock=lock)).result() == expected
 
 
-@pytest.mark.central
 @every_door
 @pytest.mark.parametrize("given", [None, "vip"])
 async def test_the_quota_key_is_computed_again_unless_it_is_given(ff, sim, door, given):

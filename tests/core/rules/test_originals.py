@@ -45,6 +45,7 @@ async def reason_of(sim, run):
     return (await sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))).sentence
 
 
+@pytest.mark.slow
 @everywhere
 async def test_only_what_needs_the_deleted_children_is_refused(ff, sim):
     original = await ended(ff.submit("book", [1, 2]))

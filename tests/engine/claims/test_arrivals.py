@@ -106,7 +106,6 @@ async def test_a_process_that_stops_right_after_submitting_still_names_its_work(
     assert await ran(ff) == [2]
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_more_work_than_is_followed_is_found(start):
     ff, numbers = await start(MemoryStore()), list(range(2 * arrivals.WAITING_MAX))
@@ -155,7 +154,6 @@ async def test_a_poll_finds_work_that_no_notice_has_named(start, monkeypatch):
     assert await ran(ff) == [1]
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_work_that_several_other_workers_have_reserved_is_left_to_them_and_checked_again(start):
     class Reserved(MemoryStore):

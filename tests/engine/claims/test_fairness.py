@@ -44,6 +44,7 @@ def needs(*capabilities: str) -> ExecutionPolicy:
     return ExecutionPolicy(routing_requirements=RoutingRequirements(required_capabilities=capabilities))
 
 
+@pytest.mark.slow
 async def test_low_priority_work_is_claimed_under_a_stream_of_urgent_work_that_takes_every_claim():
     async with Bed(MemoryStore()) as bed:
         low = await bed.create(priority=0)
@@ -140,6 +141,7 @@ async def test_more_queues_than_one_claim_looks_at_are_all_served(everywhere):
     assert claimed == made
 
 
+@pytest.mark.slow
 async def test_a_lone_execution_behind_many_queues_of_others_is_found_at_once(everywhere):
     bed = everywhere
     for number in range(200):

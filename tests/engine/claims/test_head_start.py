@@ -84,7 +84,6 @@ async def waiting_on_one_of_two(fleet):
     return holder, other, other.run(run.execution_id)
 
 
-@pytest.mark.central
 @pytest.mark.realtime
 @pytest.mark.slow
 async def test_the_holder_continues_although_another_workers_process_ends_the_waits(fleet, monkeypatch):

@@ -53,19 +53,6 @@ async def cost_of_first_claim(burst, others):
         return store.counts() - before
 
 
-@pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("nodes_max", [key_search.NODES_MAX, 20])
-async def test_executions_with_room_are_claimed_in_the_order_of_the_queue(bed, monkeypatch, seed, nodes_max):
-    monkeypatch.setattr(key_search, "NODES_MAX", nodes_max)
-    draw = random.Random(seed)
-    keys = [key for _ in range(60) for key in [str(draw.randrange(50))] * draw.choice((1, 1, 1, 2, 3, 200))]
-    firsts = {}
-    for key, execution_id in zip(keys, await keyed(bed, keys), strict=True):
-        firsts.setdefault(key, execution_id)
-    claimed = [one for _ in range(60) for one in await claim_some(bed, draw.randint(1, 8))]
-    assert claimed == list(firsts.values())
-
-
 async def test_a_key_is_skipped_if_only_the_worker_knows_its_quota(bed):
     ids = await keyed(bed, "a" * BURST + "b", policy=None)
     policies = {"kind": ExecutionPolicy(quota_policy_id=POLICY_NAME)}
@@ -84,6 +71,27 @@ async def test_executions_of_an_earlier_release_keep_their_place_in_a_key(bed, m
     _, later = await keyed(bed, "bc")
     assert not (await bed.execution(earlier[-1])).key_indexed
     assert await claim_some(bed) == [*earlier, later]
+
+
+async def test_claims_that_find_work_behind_a_burst_block_it_too_so_that_the_searches_end(bed):
+    burst = await keyed(bed, "a" * BURST)
+    others = await keyed(bed, map(str, range(19)))
+    assert [one for _ in range(10) for one in await claim_some(bed, 2)] == [burst[0], *others]
+    assert await bed.state(burst[-1]) == "rate_limited"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("nodes_max", [key_search.NODES_MAX, 20])
+async def test_executions_with_room_are_claimed_in_the_order_of_the_queue(bed, monkeypatch, seed, nodes_max):
+    monkeypatch.setattr(key_search, "NODES_MAX", nodes_max)
+    draw = random.Random(seed)
+    keys = [key for _ in range(60) for key in [str(draw.randrange(50))] * draw.choice((1, 1, 1, 2, 3, 200))]
+    firsts = {}
+    for key, execution_id in zip(keys, await keyed(bed, keys), strict=True):
+        firsts.setdefault(key, execution_id)
+    claimed = [one for _ in range(60) for one in await claim_some(bed, draw.randint(1, 8))]
+    assert claimed == list(firsts.values())
 
 
 @pytest.mark.parametrize("arrange", [sorted, list])
@@ -107,10 +115,3 @@ async def test_one_claim_skips_more_full_keys_than_it_tries_pages(bed):
     await keyed(bed, sorted(keys * 30))
     small = await keyed(bed, ["small"])
     assert await claim_some(bed, 1) == small
-
-
-async def test_claims_that_find_work_behind_a_burst_block_it_too_so_that_the_searches_end(bed):
-    burst = await keyed(bed, "a" * BURST)
-    others = await keyed(bed, map(str, range(19)))
-    assert [one for _ in range(10) for one in await claim_some(bed, 2)] == [burst[0], *others]
-    assert await bed.state(burst[-1]) == "rate_limited"

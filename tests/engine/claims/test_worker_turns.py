@@ -114,7 +114,6 @@ async def test_a_worker_with_a_spare_slot_that_reads_its_queue_waits_for_its_tur
     assert (fleet.ran, await early.state()) == ([(2, ff)], "waiting")
 
 
-@pytest.mark.central
 async def test_a_draining_worker_gets_no_turn(fleet, monkeypatch):
     client, draining = await fleet.app(), await hire(fleet)
     await client.submit("job", -1)

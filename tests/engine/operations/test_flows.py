@@ -82,7 +82,6 @@ async def test_a_corrupt_graph_is_never_passed_over(bed, damage):
     assert isinstance(await bed.refused(listing), errors.StoreCorrupt)
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_more_edges_than_one_commit_sees_to_are_resolved_in_pieces(bed):
     names = "".join(chr(0x4E00 + number) for number in range(PER_DELIVERY + 5))

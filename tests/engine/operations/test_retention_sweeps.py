@@ -122,6 +122,7 @@ async def test_a_changed_period_applies_to_the_millisecond(ff, sim, *, shape, da
         assert not (await audit(sim.engine)).violations
 
 
+@pytest.mark.slow
 @ON_STORES
 @pytest.mark.parametrize("trim", [by_hand, by_duties])
 async def test_failures_that_were_kept_for_ever_go_with_a_shorter_period(ff, sim, trim):

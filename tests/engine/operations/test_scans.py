@@ -94,6 +94,7 @@ async def test_a_match_contains_the_bytes_that_its_filter_requires(bed, text):
             assert required in encode_record(execution)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lane_state", [c.LaneState.ACTIVE, c.LaneState.PAUSED])
 async def test_a_store_that_loads_only_whole_records_gives_the_same_results(bed, monkeypatch, lane_state):
     await seed_key(bed)

@@ -55,7 +55,6 @@ async def as_of_an_earlier_release(bed, ids):
         await plant(bed, execution_id, forget)
 
 
-@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_lists_and_counts_have_each_match_once_with_any_index(bed, is_old):

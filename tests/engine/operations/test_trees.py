@@ -43,6 +43,7 @@ async def kinds(ff):
     return sorted([(await run.view()).execution_kind async for run in ff.runs()])
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_failed_descendant_keeps_its_tree_until_it_is_due(ff, sim):
     await ff.submit("campaign", ["home", "nowhere"], tags=TAGS)

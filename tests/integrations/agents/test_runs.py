@@ -168,7 +168,7 @@ async def test_an_agent_at_any_depth_of_delegation_may_wait_for_an_approval(ff, 
     assert set(Counter(calls).values()) == {1}
 
 
-@pytest.mark.central
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_old_names", "expected"),
     [

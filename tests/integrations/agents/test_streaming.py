@@ -122,7 +122,6 @@ async def test_tokens_before_a_pause_are_stored_during_it(app, store):
         assert joined(await frames_of(run)) == ANSWER
 
 
-@pytest.mark.central
 async def test_the_model_is_read_no_further_than_one_full_frame_ahead_of_the_store(app, store):
     word = "\N{LOCK}" * (FRAME_CHARS_MAX // 4)
     words = iter([word] * 20 + [word * 9])

@@ -1,5 +1,6 @@
 """An agent's messages get new ids and times in each re-run, which is no fault of the handler."""
 
+import pytest
 from pydantic_ai import Agent
 
 from flowfabric import FlowFabric, Task
@@ -7,6 +8,7 @@ from flowfabric.integrations.pydantic_ai import FlowFabricDurability, run_agent
 from flowfabric.testing import simulate
 
 
+@pytest.mark.slow
 async def test_a_strict_handler_may_save_and_return_a_conversation():
     ff, saved = FlowFabric(), []
     agent = Agent("test", name="chat", capabilities=[FlowFabricDurability()])

@@ -256,7 +256,6 @@ async def test_an_external_event_is_asked_for_once_and_ends_its_wait(ff, sim, an
     assert len(asked) == 1
 
 
-@pytest.mark.central
 @on("http")
 async def test_a_resume_token_answers_only_its_own_wait(ff, sim):
     asked = []

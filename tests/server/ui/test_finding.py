@@ -171,7 +171,6 @@ async def test_a_row_shows_its_key_its_tags_and_its_end(client, ran):
     assert not re.search("traceparent|made-by-the-server", await read(client, "/ui/executions"))
 
 
-@pytest.mark.central
 async def test_a_search_finds_a_kind_tags_in_any_spelling_and_a_bare_uuid(client, ff, ran):
     run = await ran("send", "1", tags={"customer": "acme", "region": "eu", "urn:shop": "a:b"}, lock="any")
     flow = Flow("one")
@@ -345,7 +344,6 @@ async def test_a_lock_is_found_by_its_name_alone_with_holder_queue_and_state(cli
     assert "a lamp" in await read(client, f"{address}&ns=shop")
 
 
-@pytest.mark.central
 async def test_the_new_pages_need_the_role_read_and_show_nothing_of_another_namespace(client, ff, ran):
     await ff.create_budget("postage", hard={"cents": 100})
     run = await ran("hold", "a lamp", lock="door", budgets=["postage"])

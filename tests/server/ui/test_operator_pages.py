@@ -164,6 +164,7 @@ async def test_a_search_without_matches_explains_its_coverage(client, ran):
     assert "does not look into inputs" in page
 
 
+@pytest.mark.slow
 async def test_only_a_failure_at_a_budget_links_to_the_budgets(client, ff, ran):
     await ff.create_budget("postage", hard={"cents": 1})
     over, other = await ran("send", Letter("1"), budgets=["postage"]), await ran("send", Letter("x"))
@@ -198,6 +199,7 @@ async def test_a_key_of_several_executions_leads_to_their_list(client, ff, sim, 
     assert "key: daily" in page
 
 
+@pytest.mark.slow
 async def test_every_page_has_one_search_box(client, ran):
     run = await ran("send", Letter("1"))
     for address in ("/ui/", "/ui/executions", "/ui/kinds", address_of(run)):
@@ -226,6 +228,7 @@ async def test_the_slowest_steps_come_first_and_tags_are_no_step(client, ff, sim
     assert text(await read(client, link(steps, "Oldest first")), "steps").startswith("1 first")
 
 
+@pytest.mark.slow
 @everywhere
 async def test_failed_children_are_listed_once(client, ran, monkeypatch):
     page = await read(client, address_of(await ran("send_all", ["1", "x", "3", "y"])))
@@ -235,6 +238,7 @@ async def test_failed_children_are_listed_once(client, ran, monkeypatch):
     assert text(await read(client, link(page, "All failed children"))).startswith("2 runs failed")
 
 
+@pytest.mark.slow
 async def test_the_latest_logs_lead_to_all_of_them_and_can_be_filtered(client, ff, ran):
     @ff.handler
     async def chatty(task: Task):
@@ -333,6 +337,7 @@ async def test_an_invalid_input_comes_back_with_its_error(client, ran):
     assert (await run.view()).generation == 0
 
 
+@pytest.mark.slow
 async def test_a_held_back_execution_continues_once_with_a_corrected_input(client, ff, sim, calls):
     class Even(msgspec.Struct):
         number: int
@@ -578,6 +583,7 @@ async def test_an_empty_filter_deletes_nothing(client, engine, ran):
     assert len(await stored(engine)) == 1
 
 
+@pytest.mark.slow
 async def test_only_an_admin_of_the_namespace_may_delete(client, ff, sim, ran):
     run, flow = await ran("send", Letter("1")), Flow("letters")
     flow.add("send", Letter("1"))
@@ -597,7 +603,6 @@ async def test_only_an_admin_of_the_namespace_may_delete(client, ff, sim, ran):
     assert len(await stored(sim.engine)) == 2
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_a_waiver_shows_its_effect_as_text_and_may_be_sent_twice(client, ff):
     run, unfit = await held_runs(ff, MARKUP, "")

@@ -220,7 +220,6 @@ async def test_pages_outlive_the_executions_that_they_link_to(client, shop):
         await read(client, pages[name])
 
 
-@pytest.mark.central
 async def test_an_empty_list_page_shows_a_hint(client):
     for address in LISTS.values():
         assert '<div class="empty">' in await read(client, address)
@@ -395,7 +394,6 @@ async def test_every_button_needs_a_reason_and_logs_it_with_the_name(client, sho
             ], address
 
 
-@pytest.mark.central
 async def test_overrides_are_shown_and_removed(client, shop):
     await shop.overrides()
     quota = shop.ff.quota("mail")
@@ -496,7 +494,6 @@ async def test_the_stream_of_an_execution_reports_changes_that_have_no_event(cli
             assert "changed" in [(await reader.next()).name for _ in range(2)]
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(("token", "messages"), [("read", ["changed"]), ("stranger", [])])
 async def test_a_stream_tells_of_changes_since_the_page_in_its_namespace_only(
     client, shop, service, token, messages

@@ -227,7 +227,6 @@ async def test_a_run_that_will_be_retried_shows_its_state(client, ran):
         assert "delayed retrying" in text(await read(client, address))
 
 
-@pytest.mark.central
 async def test_stored_names_are_shown_in_the_pages_words(client, ran):
     await (await ran("book", "pay")).replay()
     await ran("order", False, delay=60)

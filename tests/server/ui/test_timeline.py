@@ -363,7 +363,6 @@ async def test_a_child_is_one_row_that_unfolds_into_its_timeline(start, visit, s
     assert "Input 1 Result 1" in (await visit(page["Child"].select)).selection
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_many_children_are_one_row_with_pages(ff, start, visit, sim, monkeypatch):
     monkeypatch.setattr("flowfabric.server.ui.timeline.rows.MEMBERS_SHOWN", 10)
@@ -435,7 +434,6 @@ async def test_a_time_range_shows_only_its_calls(long_run, visit):
         assert 'role="alert"' in (await visit(f"{address_of(long_run)}?{query}")).markup
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_a_journal_beyond_the_bound_says_so_and_leads_to_its_earlier_calls(
     long_run, visit, monkeypatch

@@ -58,6 +58,7 @@ async def costs_by_phase(name, length, failures):
     return costs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failures", ["never", "once", "in every round"])
 @pytest.mark.parametrize("name", ROUNDS)
 async def test_a_round_costs_no_more_in_a_longer_loop(name, failures):

@@ -288,7 +288,6 @@ async def test_an_approval_that_loses_a_race_leaves_the_inbox(ff, sim):
     assert await inbox(ff) == []
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -382,6 +381,7 @@ async def test_a_revocation_counts_the_approvals_that_have_yet_to_escalate(ff, s
     assert [len(await inbox(ff, person)) for person in ("eve", "bob")] == [2, 0]
 
 
+@pytest.mark.slow
 async def test_a_revoked_person_stays_revoked_when_the_question_changes(ff, sim):
     mails = Mails()
 

@@ -87,7 +87,6 @@ async def test_a_parent_waits_without_a_worker_and_its_explanation_names_the_chi
     assert await run.result() == 9
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_a_map_is_one_entry_and_one_wake_up(sim):
     numbers = range(rules.RESULTS_PER_PAGE + 1)
@@ -102,6 +101,7 @@ async def test_a_map_is_one_entry_and_one_wake_up(sim):
     assert len((await ff.engine.execute(ReadJournalArgs(execution_id=run.execution_id))).entries) == 1
 
 
+@pytest.mark.slow
 async def test_a_map_that_was_submitted_half_is_completed_by_the_next_run(sim, monkeypatch):
     send = Group._send
 
@@ -164,6 +164,7 @@ async def test_a_replay_with_the_journal_runs_only_the_children_that_have_not_su
     assert done[1] == 2
 
 
+@pytest.mark.slow
 async def test_a_replay_gets_past_a_gather_whose_child_had_failed(sim):
     broken.add(2)
     run = await start(lambda task: task.gather(task.call(slowly, 3), task.call(slowly, 2)))
@@ -446,6 +447,7 @@ async def test_a_cancelled_parent_does_not_go_on_from_the_end_of_its_cancelled_c
     assert done == {1: 1}
 
 
+@pytest.mark.slow
 async def test_the_next_try_of_a_step_gets_the_child_that_the_last_one_has_cancelled(sim):
     async def stumble(task):
         await task.sleep(HOUR)

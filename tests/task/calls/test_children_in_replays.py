@@ -72,6 +72,7 @@ async def shop(ff, simulating):
         assert (await audit(ff.engine)).violations == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["replay", "anew"])
 @pytest.mark.parametrize("is_at_once", [False, True])
 async def test_a_replay_continues_the_children_whose_submission_it_skips(shop, how, is_at_once):
@@ -328,7 +329,6 @@ async def test_a_replay_continues_a_child_for_which_the_parent_has_stopped_waiti
     assert shop.did == ["ship", "mail"]
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("case", ["call", "result", "cancelled too"])
 async def test_a_cancelled_child_runs_again_if_its_parent_needs_it_or_was_cancelled_too(shop, case):
     fee = shop.mail("fee")
@@ -425,7 +425,6 @@ async def test_a_fork_cannot_cancel_an_open_child_of_its_original(shop, child_is
     assert shop.did == ([] if child_is == "cancelled" else ["fee"])
 
 
-@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize("sender", ["parent", "child", None])
 async def test_a_rolled_back_child_does_not_restart_after_signals_to_or_from_its_parent(shop, sender):

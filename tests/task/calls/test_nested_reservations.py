@@ -196,7 +196,6 @@ async def test_a_block_whose_wait_is_over_may_be_waited_for(sim, policy, way):
     assert await second.result() == "paid"
 
 
-@pytest.mark.central
 @everywhere
 @waiting_policies
 async def test_a_block_stays_held_while_one_of_its_children_still_waits(sim, policy):

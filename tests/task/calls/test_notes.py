@@ -73,6 +73,7 @@ async def test_notes_last_as_long_as_the_journal(ff, sim, keep_journal, found):
     assert await run.result() == found
 
 
+@pytest.mark.slow
 async def test_every_cursor_leads_to_the_later_frames_once_also_across_attempts(ff, sim):
     payloads = ["text", {"a": 1}, b"bytes", b"\xff"]
 
@@ -162,6 +163,7 @@ def test_a_plain_handler_writes_notes_and_a_rolling_summary():
         assert (run.summary(), run.summary(attempt=1)) == ({"pages": 2, "title": "Tides"}, None)
 
 
+@pytest.mark.slow
 async def test_a_follower_gets_a_note_that_changes_from_zero_to_false(ff, sim):
     @ff.handler
     async def report(task: Task):

@@ -193,6 +193,7 @@ async def test_a_block_around_steps_counts_once_and_stops_no_later_run(ff, sim, 
     assert (sum(paid), await counted(budget), cost.tree) == (60, (60, 0), {"tokens": 60})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_step", [False, True])
 @pytest.mark.parametrize("action", ["deny", "pause", "cancel"])
 async def test_a_spent_budget_stops_steps_and_no_notification(ff, sim, paid, action, is_in_step):
@@ -524,7 +525,6 @@ async def test_the_step_that_pauses_a_run_does_not_keep_its_question_from_being_
 
 
 @pytest.mark.slow
-@pytest.mark.central
 async def test_a_timed_out_thread_counts_its_usage_while_the_run_is_suspended(tmp_path):
     ff, answered, reported = FlowFabric(f"sqlite:///{tmp_path}/runs.db"), threading.Event(), threading.Event()
 

@@ -130,6 +130,7 @@ async def test_a_replay_with_the_journal_can_still_answer(ff, sim):
     assert await run.ask("add", "lamp", idempotency_key="1") == {"items": ["lamp"]}
 
 
+@pytest.mark.slow
 async def test_a_handlers_timeout_and_refusal_are_the_same_in_reruns(ff, sim):
     @ff.handler
     async def customer(task: Task):
@@ -215,7 +216,6 @@ async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
 
 
 @pytest.mark.slow
-@pytest.mark.central
 async def test_a_handler_waits_for_many_replies_at_once():
     ff = FlowFabric("memory://")
 

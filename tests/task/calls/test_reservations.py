@@ -247,6 +247,7 @@ async def test_a_replay_with_higher_limits_pays_for_nothing_twice(sim):
     assert (cost.tree, cost.steps) == ({"tokens": 120}, {"plan[0]": {"tokens": 30}})
 
 
+@pytest.mark.slow
 async def test_limits_outlast_the_retention_while_a_child_is_open(sim):
     async def body(task):
         await task.submit(ask, 50, delay=4 * DAY)

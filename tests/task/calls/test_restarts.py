@@ -107,7 +107,6 @@ async def test_a_round_stores_its_state_and_keeps_the_lock(ff, sim, states):
 
 
 @pytest.mark.slow
-@pytest.mark.central
 async def test_a_reply_is_kept_for_one_further_round_and_its_key_for_another_day(ff, sim):
     run = await ff.submit("chat", [])
     for _ in range(2):
@@ -166,7 +165,6 @@ async def test_a_request_during_on_end_applies_to_the_next_round(ff, sim, act):
 
 
 @pytest.mark.slow
-@pytest.mark.central
 async def test_a_replay_and_a_fork_apply_to_the_current_round(ff, sim):
     keys = []
 
@@ -291,7 +289,6 @@ async def test_the_limit_of_signals_counts_each_round(ff, sim):
 
 
 @pytest.mark.slow
-@pytest.mark.central
 @everywhere
 async def test_the_records_do_not_grow_with_the_rounds(ff, sim):
     failed, counts = [], []

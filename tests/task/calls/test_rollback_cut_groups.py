@@ -118,6 +118,7 @@ async def test_only_a_replay_with_trust_runs_it(simulating):
     assert did == ["uncheck", "first", "refund"]
 
 
+@pytest.mark.slow
 async def test_a_retry_that_completes_the_group_removes_the_doubt(simulating):
     ff, did = shop(in_asyncio, "sibling", strict=True, retries=1)
     async with simulating(ff):

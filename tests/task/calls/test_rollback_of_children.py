@@ -97,6 +97,7 @@ async def test_a_parent_does_not_wait_for_a_child_that_is_not_rolled_back(sim, c
     assert await run.state() == "cancelled"
 
 
+@pytest.mark.slow
 async def test_a_parent_goes_on_when_the_rollback_of_its_child_has_failed(sim):
     run = await planned(sim, "stuck")
     await run.cancel()

@@ -418,6 +418,7 @@ async def test_a_run_that_a_step_has_found_by_its_key_is_known_after_retention(f
     assert await (await start(ff, body)).result() == 1
 
 
+@pytest.mark.slow
 async def test_submissions_keep_their_order_and_a_fresh_replay_repeats_them(ff, simulating):
     @ff.handler
     async def count(number: int) -> None:
@@ -457,6 +458,7 @@ async def test_a_replay_is_not_repeated_after_a_crash_however_long_the_handler_i
     assert ((await other.view()).generation, done["crashes"]) == (1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [CreateExecutionArgs, SendSignalArgs])
 async def test_an_answer_that_the_store_loses_reaches_no_handler_and_doubles_nothing(ff, sim, command):
     def lose_one_answer(sent, is_done):
@@ -601,7 +603,6 @@ async def test_a_task_that_outlives_its_handler_still_submits(ff, sim):
 # Plain handlers, other event loops and other stores
 
 
-@pytest.mark.central
 @pytest.mark.slow
 def test_a_plain_handler_journals_the_calls_of_a_blocking_app():
     ff = with_helpers(sync.FlowFabric("memory://"))
@@ -633,7 +634,7 @@ def test_a_plain_handler_journals_the_calls_of_a_blocking_app():
     assert done == {2: 1, 3: 1}
 
 
-@pytest.mark.central
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "state"), [(1, "waiting_children"), (2, "active")])
 async def test_a_plain_handler_may_call_from_an_event_loop_of_its_own(ff, simulating, count, state):
     async def submit_and_wait():
@@ -661,7 +662,6 @@ async def test_a_plain_handler_may_call_from_an_event_loop_of_its_own(ff, simula
         assert (await run.result(), done) == ([1] * count, {1: count})
 
 
-@pytest.mark.central
 @pytest.mark.slow
 async def test_a_run_in_another_store_is_polled(ff, sim):
     with sync.FlowFabric("memory://") as other_app:
@@ -721,6 +721,7 @@ async def test_an_execution_of_an_earlier_release_goes_on_and_rolls_back(ff, sim
     assert bool(view.rollback) == (end == "cancelled")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["completed", "cancelled"])
 async def test_a_journal_of_format_3_gets_past_a_change_of_settings(ff, sim, old_release, end):
     async def body(task):
@@ -740,6 +741,7 @@ async def test_a_journal_of_format_3_gets_past_a_change_of_settings(ff, sim, old
     assert done == {"between": 1} | ({"undone": 1} if end == "cancelled" else {})
 
 
+@pytest.mark.slow
 async def test_a_fork_signals_the_child_that_it_has_submitted_again(ff, sim):
     async def body(task):
         child = await task.submit("listener")

@@ -127,7 +127,6 @@ async def test_each_attempt_has_the_whole_deadline(ff, sim, did, unreachable):
     assert minutes(sim) == 20
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(
     "options", [{}, {"timeout": 400, "retries": 5}, {"timeout": 400, "retries": 5, "backoff": 900}]
 )

@@ -178,6 +178,7 @@ def test_the_digest_of_format_4_is_as_it_was_stored():
     assert format_4_digest(partial(print, value), sources()).hex()[:16] == "a11f06d985718dfc"
 
 
+@pytest.mark.slow
 def test_many_short_collections_count_as_a_large_one():
     pages, large = [table(1, 200) for _ in range(200)], {}
     first = of_call(pages, large)

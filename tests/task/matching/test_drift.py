@@ -20,9 +20,11 @@ from tests.task.matching.drifting import (
 )
 
 
-@pytest.mark.central
-@pytest.mark.parametrize("strict", [False, True])
-@pytest.mark.parametrize("value", [clock, int], ids=["clock", "constant"])
+@pytest.mark.parametrize(
+    ("value", "strict"),
+    [(clock, False), pytest.param(clock, True, marks=pytest.mark.central), (int, False), (int, True)],
+    ids=["clock-False", "clock-True", "constant-False", "constant-True"],
+)
 @pytest.mark.parametrize("call", CALLS)
 async def test_every_kind_of_call_is_compared(simulating, call, value, strict):
     ff = app_with(lambda task: CALLS[call](task, value()), strict=strict)
@@ -35,6 +37,7 @@ async def test_every_kind_of_call_is_compared(simulating, call, value, strict):
         assert (await run.state(), ff.effects) == (("waiting", []) if is_held else ("completed", ["last"]))
 
 
+@pytest.mark.slow
 @everywhere
 async def test_each_call_is_reported_once_as_an_event_a_metric_and_in_the_explanation(simulating):
     name, metrics = "n" * 250, Metrics()
@@ -180,6 +183,7 @@ def test_a_mistyped_value_of_strict_is_refused(monkeypatch):
         FlowFabric()
 
 
+@pytest.mark.slow
 async def test_a_strict_app_holds_a_renamed_step_back_without_a_version(simulating):
     charges = []
 
@@ -230,7 +234,6 @@ async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simul
             await run.waive()
 
 
-@pytest.mark.central
 @pytest.mark.parametrize(
     ("old", "is_held"), [(CALLS["submission"], True), (CALLS["step"], False)], ids=["submission", "step"]
 )

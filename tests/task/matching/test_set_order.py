@@ -149,6 +149,7 @@ async def after_another_process(ff, sim, handler, given=()):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("pick", PICKS)
 async def test_another_pick_is_held_back(ff, sim, source, pick):
@@ -201,7 +202,6 @@ async def test_a_number_that_a_set_also_has_may_change(ff, sim):
 
 
 @pytest.mark.slow
-@pytest.mark.central
 async def test_a_pick_is_noticed_after_many_calls_whose_arguments_change(ff, sim):
     def accounts() -> set[str]:
         return {f"account {number}" for number in range(1_000)}

@@ -230,7 +230,6 @@ def racing(winner):
     return order
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("added", ["step", "wait", "concurrent step"])
 async def test_a_call_that_is_added_to_the_winner_of_a_race_is_held_back(sim, added):
     did = []

@@ -171,7 +171,6 @@ async def test_work_that_no_worker_takes_is_stuck_with_its_explanation(ff, sleep
         await (await ff.submit(sleeper, 1)).result()
 
 
-@pytest.mark.central
 @pytest.mark.parametrize("period", [DAY / 24, 150 * DAY])
 async def test_instants_that_recur_keep_a_test_alive_for_a_while_only(
     ff, asker, sleeper, sim, *, period, monkeypatch

@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 from flowfabric import FlowFabric, Task
 from tests.task.matching.retries.programs import Errors, act, cases, changes, in_finally, loop, work
 
@@ -81,6 +83,7 @@ async def test_a_release_that_rewords_both_outcomes_of_one_line_still_reports_th
     assert did == ["failed", "job", "DONE"]
 
 
+@pytest.mark.slow
 async def test_a_release_during_the_retry_repeats_no_further_item(sim, start, did):
     def release(timeout_s):
         async def job(task: Task):

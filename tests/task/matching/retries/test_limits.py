@@ -161,6 +161,7 @@ async def test_a_call_with_a_result_that_the_retry_needs_at_an_earlier_item_hold
     assert did == ["work b", "notify", "work a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["list compared as a whole", "call not reached"])
 async def test_a_difference_that_the_rehearsal_cannot_measure_holds_the_run_back(sim, finish, did, cause):
     async def job(task: Task):

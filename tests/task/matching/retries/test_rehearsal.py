@@ -31,6 +31,7 @@ async def alerting(task, *call):
         raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failures", [2, 1, 3])
 async def test_each_failed_attempt_is_rehearsed_once_however_often_its_retry_waits(
     finish, did, rehearsed, failures

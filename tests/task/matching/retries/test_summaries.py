@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from flowfabric import Task
 from tests.task.matching.retries.programs import ITEMS, Errors, act, cases, clock, now, once_each, save, work
 
@@ -66,6 +68,7 @@ async def test_the_complete_results_are_saved_after_the_partial_ones(finish, did
     assert did[4:] == ["save acde", "work b", "save abcde"]
 
 
+@pytest.mark.slow
 async def test_a_long_list_of_rows_with_times_is_exported_again_when_it_has_grown(finish, did):
     def export(table):
         act(f"export {len(table['rows'])}")
