@@ -148,6 +148,7 @@ def test_a_reader_that_demands_another_type_does_not_get_an_unvalidated_result()
         decode_result(*encode_result("text", int, "step"), int, is_own_type=False)
 
 
+@pytest.mark.central
 def test_the_blocking_api_keeps_values_too():
     app = sync.FlowFabric()
     seen = []

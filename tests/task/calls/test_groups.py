@@ -205,6 +205,7 @@ async def test_the_children_of_a_loser_are_cancelled(ff, calls, group):
         assert await ff.runs(kind="child", state="cancelled").count() == 1
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize("is_early", [False, True])
 async def test_any_of_more_signals_than_one_suspension_opens_can_win(ff, is_early):

@@ -219,6 +219,7 @@ async def test_a_rollback_begins_although_the_worker_dies_before_it_has_stopped(
     assert str(agency) == "+a -a"
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @on("memory", "http")
 async def test_a_compensation_that_fails_for_good_stops_no_other_and_a_replay_goes_on(
