@@ -144,6 +144,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/errors.md
+      - reference/warnings.md
       - reference/routes.md
       - reference/metrics.md
       - reference/states.md

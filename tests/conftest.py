@@ -14,6 +14,7 @@ from _pytest.runner import runtestprotocol
 from hypothesis import settings
 
 from flowfabric.cli import parser
+from flowfabric.util.user_warnings import WarningLog
 from flowfabric.worker import worker
 from tests.support import schemas
 from tests.support.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
@@ -109,6 +110,11 @@ def no_garbage(request):
     if "caplog" in request.fixturenames:
         gc.collect()
         gc.freeze()  # The survivors are modules and caches, which the next collection need not visit.
+
+
+def pytest_runtest_logstart():
+    """Let no test depend on the warnings that an earlier one has logged outside an app."""
+    WarningLog().make_default()
 
 
 @pytest.fixture

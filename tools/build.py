@@ -31,6 +31,8 @@ from flowfabric.server.permissions import OPERATION_ROLES
 from flowfabric.server.routes import ROUTES
 from flowfabric.settings import COMMON, MUST_NOT_BE_EMPTY, OTHERS, REPLACED, SERVER, WORKER, Setting
 from flowfabric.settings import DUTIES as DUTY_SETTINGS
+from flowfabric.util.user_warnings import PER_MINUTE_MAX, REMEMBERED_MAX
+from flowfabric.util.warning_codes import PER_RUN, Code
 from tests.project.scenarios import render_scenarios
 from tools.api import render_api, render_contract_types
 from tools.dashboard import render_dashboard
@@ -269,6 +271,29 @@ def render_errors() -> str:
     return _escape_placeholders("\n".join(lines))
 
 
+def render_warnings() -> str:
+    """Return the page of warning codes."""
+    lines = [
+        "# Warnings",
+        "",
+        "A warning about your code or configuration is a log record that ends with its code.",
+        "It never changes a run's outcome.",
+        "",
+        "- An app logs it once for each handler and place, or for each run or due time if the table says so.",
+        f"  It remembers {REMEMBERED_MAX:,} warnings, and logs up to {PER_MINUTE_MAX} of a code per minute.",
+        "- `FlowFabric(ignore_warnings=[...])`, `FF_IGNORE_WARNINGS` and a Django option silence codes.",
+        "  A warning outside workers, as for a `Cron`, follows the app that was created last.",
+        "- The metric `ff_warning_total` counts every occurrence that is not silenced.",
+        "- A simulation starts with nothing remembered, and lists its warnings in `sim.warnings`.",
+        "- pytest prints them in its summary, unless you pass `--disable-warnings`.",
+        "",
+        "| code | meaning | logged |",
+        "| --- | --- | --- |",
+    ]
+    rows = (f"| `{code}` | {code.value} | {'for each' if code in PER_RUN else 'once'} |" for code in Code)
+    return "\n".join(lines + sorted(rows))
+
+
 def render_configuration() -> str:
     """Return the page of settings, environment variables and background duties."""
     lines = [
@@ -436,6 +461,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "operations.md": render_operations,
     "states.md": render_states,
     "errors.md": render_errors,
+    "warnings.md": render_warnings,
     "configuration.md": render_configuration,
     "routes.md": render_routes,
     "metrics.md": render_metrics,

@@ -47,9 +47,18 @@ from flowfabric.contracts.tallies import ListKindsArgs
 from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.handlers.carried import CarriedVariables, Carry
 from flowfabric.handlers.dependencies import app_dependencies
-from flowfabric.settings import DEFAULT_URL, STRICT, empty_setting_error, read_values, variable
+from flowfabric.settings import (
+    DEFAULT_URL,
+    STRICT,
+    empty_setting_error,
+    ignored_warnings,
+    read_values,
+    variable,
+)
 from flowfabric.util import constants
 from flowfabric.util.arguments import milliseconds, refusal, require, require_one_input
+from flowfabric.util.user_warnings import WarningLog, warn
+from flowfabric.util.warning_codes import Code, codes_named
 
 if TYPE_CHECKING:
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
@@ -107,6 +116,7 @@ class FlowFabric(HandlerRegistry):
             through, or a ``logging.Formatter`` whose output is stored as the message.
         strict: whether a run is held back before its next effect if its journal shows that the handler has
             broken the contract. Otherwise that is only reported. Defaults to ``FF_STRICT``, or else to False.
+        ignore_warnings: the codes of the warnings to silence, in addition to those in ``FF_IGNORE_WARNINGS``.
 
     Attributes:
         dependency_overrides: replacements for ``Depends`` providers, as in
@@ -133,7 +143,14 @@ class FlowFabric(HandlerRegistry):
         library_logs: Sequence[str] = (),
         redact_logs: Callable[[str], str] | logging.Formatter | None = None,
         strict: bool | None = None,
+        ignore_warnings: Iterable[str] = (),
     ) -> None:
+        try:
+            ignored = codes_named(ignore_warnings)
+        except ValueError as expected:
+            raise refusal("ignore_warnings", ignore_warnings, str(expected)) from None
+        self._warnings = WarningLog(ignored | ignored_warnings())
+        self._warnings.make_default()
         require(strict, bool | None, "strict", "True, False or None")
         self._strict: bool = read_values([STRICT], {}, os.environ, {})["strict"] if strict is None else strict
         require(store_logs, bool | None, "store_logs", "True, False or None")
@@ -261,24 +278,30 @@ class FlowFabric(HandlerRegistry):
         from flowfabric.client.connect import open_engine
         from flowfabric.stores.urls import is_server
 
-        if self._has_retention and self._store is None and is_server(self.url):
-            log.warning(
-                "retention is ignored when the URL points to a server: set FF_RETENTION on the server instead"
+        with self._warnings.applied():
+            if self._has_retention and self._store is None and is_server(self.url):
+                warn(
+                    log,
+                    Code.SETTING_IGNORED,
+                    "retention is ignored when the URL points to a server",
+                    "Set FF_RETENTION on the server instead",
+                )
+            if self._reclaim_grace_ms and self._store is None and is_server(self.url):
+                warn(
+                    log,
+                    Code.SETTING_IGNORED,
+                    "reclaim_grace is ignored when the URL points to a server",
+                    "Give the workers a longer lease_ttl_ms instead",
+                )
+            return await open_engine(
+                self.url,
+                self._store,
+                token=self._token,
+                namespace=self.namespace,
+                layers=self._layers,
+                metrics=self.metrics,
+                tracing=self.tracing,
             )
-        if self._reclaim_grace_ms and self._store is None and is_server(self.url):
-            log.warning(
-                "reclaim_grace is ignored when the URL points to a server: give the workers a longer "
-                "lease_ttl_ms instead"
-            )
-        return await open_engine(
-            self.url,
-            self._store,
-            token=self._token,
-            namespace=self.namespace,
-            layers=self._layers,
-            metrics=self.metrics,
-            tracing=self.tracing,
-        )
 
     def _trace_tags(self) -> dict[str, str]:
         """Return the trace context tags to add to every submission."""
@@ -836,25 +859,26 @@ class FlowFabric(HandlerRegistry):
         lanes = tuple(sorted({handler.lane for handler in self.handlers.values()})) or (
             constants.DEFAULT_LANE,
         )
-        return Worker(
-            self.engine,
-            self.handlers,
-            namespace=self.namespace,
-            options=WorkerOptions(**{"lanes": lanes, **options}),
-            observer=self.metrics,
-            tracing=self.tracing,
-            dependency_overrides=self.dependency_overrides,
-            declarations=self._declarations,
-            dependencies=self._dependencies,
-            carried=self._carried,
-            store_logs=self._store_logs,
-            strict=self._strict,
-            log_policy=LogPolicy(self.handlers.values(), self._library_logs, self._redact_logs),
-            sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
-            open_engine=self._open_second_engine
-            if self._store is None and self._engines.simulated is None
-            else None,
-        )
+        with self._warnings.applied():
+            return Worker(
+                self.engine,
+                self.handlers,
+                namespace=self.namespace,
+                options=WorkerOptions(**{"lanes": lanes, **options}),
+                observer=self.metrics,
+                tracing=self.tracing,
+                dependency_overrides=self.dependency_overrides,
+                declarations=self._declarations,
+                dependencies=self._dependencies,
+                carried=self._carried,
+                store_logs=self._store_logs,
+                strict=self._strict,
+                log_policy=LogPolicy(self.handlers.values(), self._library_logs, self._redact_logs),
+                sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
+                open_engine=self._open_second_engine
+                if self._store is None and self._engines.simulated is None
+                else None,
+            )
 
     @asynccontextmanager
     async def _open_second_engine(self) -> AsyncIterator[AnyEngine]:

@@ -20,6 +20,7 @@ from flowfabric.contracts.durations import GROUPED_NUMBER, parse_duration_ms
 from flowfabric.errors import InvalidInput
 from flowfabric.util import constants
 from flowfabric.util.spelling import similar_names
+from flowfabric.util.warning_codes import Code, codes_named
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, MutableMapping
@@ -169,6 +170,13 @@ def interval_ms(unit_ms: int) -> Callable[[str], int | None]:
 # Settings
 
 
+IGNORE_WARNINGS: Final = Setting(
+    name="ignore_warnings",
+    variable="FF_IGNORE_WARNINGS",
+    read=lambda text: codes_named(names(text)),
+    summary="the codes of the [warnings](warnings.md) to silence, separated by commas",
+)
+
 COMMON: Final = (
     Setting(
         name="url",
@@ -257,6 +265,7 @@ COMMON: Final = (
         summary="serve `GET /metrics` on this separate address, such as `127.0.0.1:9464`",
         has_flag=True,
     ),
+    IGNORE_WARNINGS,
 )
 """The settings shared by servers and workers. Every other command reads those that it needs."""
 
@@ -673,6 +682,11 @@ def read_values(
 ) -> dict[str, Any]:
     """Return each setting's value from the first source that has it: flag, variable, file or default."""
     return {setting.name: _value_of(setting, flags, environment, file) for setting in settings}
+
+
+def ignored_warnings() -> frozenset[Code]:
+    """Return the codes that the environment silences."""
+    return frozenset(_value_of(IGNORE_WARNINGS, {}, os.environ, {}) or ())
 
 
 def _value_of(

@@ -3,7 +3,6 @@
 import pytest
 
 from flowfabric import Cron
-from flowfabric.client.lifted_limits import _warn_once
 from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 
 
@@ -11,15 +10,14 @@ from flowfabric.contracts.policy import ExecutionPolicy, TimeoutPolicy
 @pytest.mark.parametrize(
     ("limits", "advice"),
     [
-        ({"execution_deadline_ms": 9_000}, ["timeout of report; to keep it, add attempt_timeout_ms=1000"]),
-        ({"attempt_timeout_ms": 9_000}, ["deadline of report; to keep it, add execution_deadline_ms=2000"]),
+        ({"execution_deadline_ms": 9_000}, ["timeout of report. To keep it, add attempt_timeout_ms=1000"]),
+        ({"attempt_timeout_ms": 9_000}, ["deadline of report. To keep it, add execution_deadline_ms=2000"]),
         ({"attempt_timeout_ms": 9_000, "execution_deadline_ms": 9_000}, []),
         ({}, []),
     ],
 )
 @pytest.mark.usefixtures("sim")
 async def test_a_policy_with_only_one_limit_warns_once(ff, caplog, limits, advice, is_scheduled):
-    _warn_once.cache_clear()
 
     @ff.handler(timeout=1, deadline=2)
     async def report() -> None: ...
@@ -30,4 +28,6 @@ async def test_a_policy_with_only_one_limit_warns_once(ff, caplog, limits, advic
             await ff.create_schedule(name, Cron("@yearly"), report, policy=policy)
         else:
             await ff.submit(report, policy=policy)
-    assert [text.partition("removes the ")[2] for text in caplog.messages] == advice
+    assert [text.partition("removes the ")[2] for text in caplog.messages] == [
+        f"{one}. [limit_lifted]" for one in advice
+    ]

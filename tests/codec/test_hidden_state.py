@@ -22,6 +22,7 @@ from flowfabric.codec import (
     encode_result,
     encode_value,
 )
+from flowfabric.util.user_warnings import WarningLog
 
 pytestmark = pytest.mark.library
 
@@ -219,15 +220,16 @@ def test_a_setting_that_cannot_be_stored_refuses_an_input_and_otherwise_warns(
         with pytest.raises(Unencodable, match=f"loses its {setting}"):
             encode_value(value, kind)
         caplog.clear()
-        encode_result(value, kind, "step")
-        encode_message(value)
+        with WarningLog().applied():
+            encode_result(value, kind, "step")
+            encode_message(value)
         assert [f"loses its {setting}" in message for message in caplog.messages] == [True, True]
 
 
 def test_a_naive_time_in_the_repeated_hour_is_sent_with_a_warning(caplog):
     repeated = datetime(2026, 10, 25, 2, 30, fold=1)  # noqa: DTZ001
     assert decode_value(*encode_value(repeated, datetime), datetime) == repeated
-    assert caplog.messages == ["in an input, value loses its fold; give it a time zone"]
+    assert caplog.messages == ["in an input, value loses its fold. Give it a time zone. [value_changed]"]
 
 
 @dataclass

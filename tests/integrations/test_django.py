@@ -218,6 +218,18 @@ def test_wrong_options_are_refused(options):
         FlowFabricBackend("other", {"OPTIONS": options})
 
 
+@pytest.mark.parametrize(("ignored", "count"), [([], 1), (["input_ignored"], 0)])
+def test_the_option_ignore_warnings_silences_codes(ignored, count):
+    app = FlowFabricBackend("quiet", {"OPTIONS": {"ignore_warnings": ignored}}).ff
+
+    @app.handler
+    def tick() -> None: ...
+
+    with simulate(app) as sim:
+        app.submit("tick", 1).result()
+    assert len(sim.warnings) == count
+
+
 @pytest.mark.parametrize(("strict", "state"), [(True, "waiting"), (False, "completed")])
 def test_the_option_strict_applies_to_the_apps_handlers(strict, state):
     app = FlowFabricBackend("other", {"OPTIONS": {"strict": strict}}).ff
@@ -266,7 +278,7 @@ def test_a_queue_that_no_declaration_names_is_warned_of_once(caplog):
     task = tasks.task(divide)
     for queue in ("default", "urgent", "urgent"):
         task.using(queue_name=queue).enqueue(1, by=1)
-    assert [one.args[0] for one in caplog.records if "declares the queue" in one.msg] == ["urgent"]
+    assert [one.split("'")[1] for one in caplog.messages if "declares the queue" in one] == ["urgent"]
 
 
 def test_a_task_sees_its_priority_and_may_return_any_key_that_json_takes():

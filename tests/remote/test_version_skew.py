@@ -61,7 +61,7 @@ def test_an_event_that_cannot_be_read_is_left_out_and_the_feed_goes_on(
     )
     assert [event.cursor for event in page.events] == ["c", "c"]
     assert page.next_cursor == "behind"
-    assert "Is the server newer than this client?" in caplog.text
+    assert "If the server is newer than this client" in caplog.text
 
 
 def test_an_outcome_that_is_unknown_is_given_out_with_its_fields() -> None:

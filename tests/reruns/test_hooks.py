@@ -162,7 +162,6 @@ async def test_an_untested_python_and_a_slower_fallback_get_one_warning_each(ff,
 
     monkeypatch.setattr(hook_checks, "NEWEST_TESTED", (3, 10))
     monkeypatch.setattr(hook_checks, "_results", {})
-    monkeypatch.setattr(hook_checks, "_warned", set())
     monkeypatch.setitem(hook_checks.CHECKS, "shield", fails)
 
     @ff.handler
@@ -170,7 +169,7 @@ async def test_an_untested_python_and_a_slower_fallback_get_one_warning_each(ff,
         return await asyncio.gather(task.step("a", int), task.step("b", int))
 
     for _ in range(2):
-        async with simulate(ff):
+        async with ff, ff.worker():
             assert await (await ff.submit(both)).result() == [0, 0]
     assert [("not tested" in text, "shield" in text) for text in caplog.messages] == [
         (True, False),

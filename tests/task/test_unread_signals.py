@@ -41,7 +41,12 @@ async def test_signals_that_no_wait_has_taken_are_reported_at_the_end(ff, sim, c
         await run.cancel()
     assert (await run.wait()).public_state == end
     assert await reported(ff, run) == ([{"count": 3, "names": "item, note"}], ("item", "note"))
-    logged = [f"{run.execution_id} has completed without reading the signals that it accepted: item, note"]
+    logged = [
+        (
+            f"{run.execution_id} has completed without reading the signals that it accepted: item, note. "
+            "If they matter, send them to another run. [signals_unread]"
+        )
+    ]
     assert warnings(caplog) == (logged if end == "completed" else [])
 
 

@@ -19,6 +19,8 @@ from flowfabric.contracts.keyring import ReadHashSeedArgs
 from flowfabric.core.records import KEYRING_ID, Keyring, key_for
 from flowfabric.errors import FlowFabricError
 from flowfabric.stores.urls import is_in_memory, is_server, store_exists, store_for
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -146,8 +148,9 @@ def _run(read: Coroutine[Any, Any, int | None]) -> int | None:
 
 
 def _warn(reason: str) -> None:
-    log.warning(
-        "this worker cannot use its store's hash seed, and may order sets differently from others: %s. %s",
-        reason,
+    warn(
+        log,
+        Code.HASH_SEED_UNUSED,
+        f"this worker cannot use its store's hash seed, and may order sets differently from others: {reason}",
         _REMEDY,
     )

@@ -12,6 +12,7 @@ from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.settings import (
     EVERYTHING,
     fill_environment,
+    ignored_warnings,
     read_file,
     read_values,
     require_chosen_store,
@@ -19,6 +20,8 @@ from flowfabric.settings import (
     variable,
 )
 from flowfabric.util import constants
+from flowfabric.util.user_warnings import WarningLog, warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -89,6 +92,7 @@ def applied_settings(arguments: Namespace) -> Iterator[None]:
                 f"{file} has a character that environment variables cannot hold here. "
                 "Use a UTF-8 locale, such as LANG=C.UTF-8, or remove the character."
             ) from error
+        WarningLog(ignored_warnings()).make_default()
         yield
     finally:
         for name in changes:
@@ -99,4 +103,4 @@ def applied_settings(arguments: Namespace) -> Iterator[None]:
 def warn_of_unread_variables() -> None:
     """Warn about environment variables that look like settings but are not, usually because of a typo."""
     for name, advice in unread_variables(os.environ).items():
-        log.warning("the environment variable %s is not read. %s", name, advice)
+        warn(log, Code.SETTING_IGNORED, f"the environment variable {name} is not read", advice)

@@ -6,8 +6,10 @@ The limits are not merged, because programs lift a handler's limit in this way o
 from __future__ import annotations
 
 import logging
-from functools import lru_cache
 from typing import TYPE_CHECKING
+
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric.contracts.policy import ExecutionPolicy
@@ -22,9 +24,5 @@ def warn_of_lifted_limit(kind: str, policy: ExecutionPolicy | None, handler_poli
         return
     for option, field in (("timeout", "attempt_timeout_ms"), ("deadline", "execution_deadline_ms")):
         if getattr(own, field) is None and (limit_ms := getattr(inherited, field)) is not None:
-            _warn_once(f"removes the {option} of {kind}; to keep it, add {field}={limit_ms}")
-
-
-@lru_cache(maxsize=1_024)
-def _warn_once(effect: str) -> None:
-    log.warning("the timeout_policy of a submission %s", effect)
+            problem = f"the timeout_policy of a submission removes the {option} of {kind}"
+            warn(log, Code.LIMIT_LIFTED, problem, f"To keep it, add {field}={limit_ms}")

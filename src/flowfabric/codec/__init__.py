@@ -66,6 +66,8 @@ from flowfabric.core.payloads.payload_marks import (
     without_class_tags,
 )
 from flowfabric.util.classes import DICTS
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 JSON: Final = "json"
 BYTES: Final = "bytes"
@@ -86,7 +88,6 @@ _DECODE_ERRORS: Final = (TypeError, ValueError, RecursionError, NameError, Looku
 
 _ALL: Final = Checks.ALL
 
-_UNVALIDATED_WARNING: Final = "the result of %s is kept as it was returned, without validation: %s"
 
 _write_scalar: Final = msgspec.json.Encoder().encode
 
@@ -165,7 +166,8 @@ def _report_settings(sent: Any, read: Any, subject: str, *, is_input: bool) -> N
         if losses := list(lost_settings(sent, read)):
             if is_input and (refused := [loss for loss in losses if loss.is_refused]):
                 raise Unencodable(refused[0].message)
-            log.warning("in %s, %s", subject, losses[0].message)
+            loss, _, remedy = losses[0].message.rpartition("; ")
+            warn(log, Code.VALUE_CHANGED, f"in {subject}, {loss}", remedy[0].upper() + remedy[1:])
 
 
 def _has_private_part(value: Any) -> bool:
@@ -213,7 +215,7 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
                 data, _ = _encode_lossless(decoded, expected, result_of=owner)
         return data, JSON
     if _bytes_class(expected) is None:
-        log.warning(_UNVALIDATED_WARNING, owner, f"expected {name_of(expected)}, got raw bytes")
+        _warn_of_unvalidated(owner, f"expected {name_of(expected)}, got raw bytes")
         return bytes(value), UNEXPECTED_BYTES
     return bytes(value), BYTES
 
@@ -277,9 +279,7 @@ def _encode_best(value: Any, written: Any, expected: Any, *, result_of: str | No
                 inexact = inexact or (data, parts)
                 continue
         if is_unvalidated:
-            log.warning(
-                _UNVALIDATED_WARNING, result_of, failure or "its usual JSON does not decode to the same value"
-            )
+            _warn_of_unvalidated(result_of, failure or "its usual JSON does not decode to the same value")
         return data, value if is_same or is_unvalidated else decoded
     if inexact is None:
         assert failure is not None
@@ -287,6 +287,12 @@ def _encode_best(value: Any, written: Any, expected: Any, *, result_of: str | No
     data, (sent, decoded) = inexact
     _report_change(sent, decoded, reader, result_of)
     return data, value
+
+
+def _warn_of_unvalidated(owner: str | None, cause: object) -> None:
+    problem = f"the result of {owner} is kept as it was returned, without validation: {cause}"
+    place = str(owner).rpartition(" > ")[2]
+    warn(log, Code.RESULT_UNVALIDATED, problem, "Correct the value or the return type", place=place)
 
 
 def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) -> None:
@@ -298,7 +304,13 @@ def _report_change(sent: Any, read: Any, reader: Reader, result_of: str | None) 
     change = f"a {type(sent).__name__} would come back as a {type(read).__name__}"
     named = reader.shape.records
     if result_of is not None:
-        log.warning("in the result of %s, %s", result_of, change)
+        warn(
+            log,
+            Code.VALUE_CHANGED,
+            f"in the result of {result_of}, {change}",
+            "Return the class that the return type names",
+            place=result_of.rpartition(" > ")[2] + change,
+        )
     elif type(sent) in named and isinstance(read, type(sent)) and type(read) not in named:
         raise Undecodable(
             f"{change}: the value is not a valid {type(sent).__name__}, and only the subclass "

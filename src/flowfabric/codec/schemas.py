@@ -14,6 +14,8 @@ from flowfabric.codec.type_schemas import schema_of
 from flowfabric.contracts.limits import PAYLOAD_SCHEMA_CHARS_MAX
 from flowfabric.core.payloads.payload_schemas import unchecked_keywords
 from flowfabric.util.arguments import names
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -27,20 +29,15 @@ def payload_schema(payload_type: Any) -> str:
 def stated_schema(schema: Mapping[str, Any]) -> str:
     """Encode a wait's explicit ``schema``, warning once about keywords that the engine does not enforce."""
     text = msgspec.json.encode(schema).decode()
-    _warn_of_unchecked(text)
+    if keywords := _unchecked_in(text):
+        problem = f"schema= does not support {keywords}: those parts of the schema are not enforced"
+        warn(log, Code.SCHEMA_NOT_ENFORCED, problem, "Use a payload_type instead")
     return text
 
 
 @functools.lru_cache(1_024)
-def _warn_of_unchecked(schema: str) -> None:
-    if keywords := unchecked_keywords(msgspec.json.decode(schema)):
-        log.warning(
-            (
-                "schema= does not support %s: those parts of the schema are not enforced; use a "
-                "payload_type instead"
-            ),
-            ", ".join(keywords),
-        )
+def _unchecked_in(schema: str) -> str:
+    return ", ".join(unchecked_keywords(msgspec.json.decode(schema)))
 
 
 def declared_schemas(signals: Mapping[str, Any] | Iterable[str] | None) -> dict[str, str] | None:

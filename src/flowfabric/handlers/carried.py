@@ -16,6 +16,8 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.tags import ENGINE_TAG_PREFIX
 from flowfabric.errors import InvalidInput
 from flowfabric.util.arguments import refusal, require
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -134,7 +136,12 @@ class SentValue(NamedTuple):
         try:
             found = getattr(importlib.import_module(self.module), self.name)
         except (ImportError, AttributeError) as error:
-            log.warning("the carried variable of %r is not set in this process: %s", self.tag, error)
+            warn(
+                log,
+                Code.VARIABLE_NOT_CARRIED,
+                f"the carried variable of {self.tag!r} is not set in this process: {error}",
+                "Define the variable or the app at the top of a module",
+            )
             return
         variable = found._carried.variables[self.tag] if isinstance(found, Carrier) else found  # noqa: SLF001
         variable.set(self.value)
@@ -148,9 +155,11 @@ def _find_home(variable: ContextVar[Any], preferred: str) -> tuple[str, str] | N
             is_app = issubclass(type(value), Carrier)
             if value is variable or (is_app and variable in value._carried.variables.values()):  # noqa: SLF001
                 return module, name
-    log.warning(
-        "the context variable %r is not carried into processes, because they cannot import it. Define the "
-        "variable or the app at the top of a module",
-        variable.name,
+    warn(
+        log,
+        Code.VARIABLE_NOT_CARRIED,
+        f"the context variable {variable.name!r} is not carried into processes, because they cannot "
+        "import it",
+        "Define the variable or the app at the top of a module",
     )
     return None

@@ -50,6 +50,8 @@ from flowfabric.handlers.signatures import (
     type_of,
     underlying_function,
 )
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Sequence
@@ -125,7 +127,6 @@ class Parameters:
         for name in written:
             label = "the input" if name == self.single else f"the parameter {name!r}"
             require_type(self._types[name], f"{label} of handler {kind!r}")
-        self._has_warned = False
 
     def known_type_of(self, name: str) -> Any:
         """Return the type that an argument was decoded as, or ``Any`` if its annotation was not needed."""
@@ -443,9 +444,14 @@ class Parameters:
         return [name for name in given if (own := self._constraints_of(name)) and own.runs_code]
 
     def _warn_of_ignored_input(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("handler %r takes no input, so the submitted input is ignored", self._kind)
+        problem = f"handler {self._kind!r} takes no input, so the submitted input is ignored"
+        warn(
+            log,
+            Code.INPUT_IGNORED,
+            problem,
+            "Give the handler a parameter, or submit no input",
+            handler=self._kind,
+        )
 
     def arranged(self, values: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Split decoded arguments into those to pass by position and those to pass by keyword."""

@@ -54,6 +54,7 @@ from flowfabric.contracts.quotas import (
     CheckAdmissionArgs,
 )
 from flowfabric.engine.layers import Metered
+from flowfabric.util.user_warnings import LoggedWarning, listeners
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -109,6 +110,7 @@ _METRICS: Final = {
     "run ends.",
     "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the run ends.",
     "ff_drift_total{kind}": "Recorded calls to which unchanged code has given other arguments.",
+    "ff_warning_total{code}": "Warnings about code or configuration, with the repeats that are not logged.",
     "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot or process.",
     "ff_commit_total{outcome}": "Commits, by outcome: committed or conflict.",
     "ff_commit_duration_seconds": "Duration of commits.",
@@ -236,6 +238,7 @@ class Metrics:
             return families[name].labels(*labels) if labels else families[name]
 
         self._series = series
+        listeners.add(self)
 
     def layer(self, inner: EntryPoint) -> EntryPoint:
         """Wrap an engine entry point so that its commands are measured."""
@@ -249,6 +252,10 @@ class Metrics:
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text format 0.0.4."""
         return generate_latest(self.registry)
+
+    def warned(self, warning: LoggedWarning, *, is_new: bool) -> None:
+        """Count a warning, whether or not it is logged."""
+        self._series("ff_warning_total", warning.code).inc()
 
     # Commands
 

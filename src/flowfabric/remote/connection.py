@@ -23,6 +23,8 @@ from flowfabric import errors
 from flowfabric.remote.problems import RETRYABLE, error_of, error_of_fault, may_succeed_later
 from flowfabric.util.addresses import is_loopback
 from flowfabric.util.forks import close_in_children
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -67,10 +69,12 @@ class Connection:
         address = urlsplit(self.url)
         is_local = is_loopback(address.hostname or "")
         if address.scheme == "http" and not is_local:
-            log.warning(
-                "traffic to %s is unencrypted, so API tokens and other data can be read on the way to "
-                "the server. Use an https:// URL.",
-                self.url,
+            warn(
+                log,
+                Code.TRAFFIC_UNENCRYPTED,
+                f"traffic to {self.url} is unencrypted, so API tokens and other data can be read on the way "
+                "to the server",
+                "Use an https:// URL",
             )
         # Loading CA certificates is slow. Plain HTTP needs none, so it gets an empty trust store.
         trusted = (

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import re
-from functools import lru_cache
 from typing import Any, Final
 
 from flowfabric.contracts.base import Outcome
@@ -17,6 +16,8 @@ from flowfabric.contracts.packed import MSGPACK, pack, unpack
 from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.errors import InvalidInput, Unavailable
 from flowfabric.remote.problems import from_transport
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 log = logging.getLogger("flowfabric.remote")
 
@@ -66,7 +67,7 @@ def read_answer(data: bytes, kind: Any) -> Any:
                     "check any proxy in front of the server."
                 )
                 raise from_transport(unreadable) from refusal
-            _warn_once(re.sub(r"\d+", "", refusal.field), refusal.rule)
+            _warn(re.sub(r"\d+", "", refusal.field), refusal.rule)
             try:
                 return unpack(pack(document, MSGPACK), kind, MSGPACK)
             except InvalidInput as error:
@@ -93,11 +94,10 @@ def _drop_value(node: Any, field: str) -> bool:
     return True
 
 
-@lru_cache(maxsize=256)
-def _warn_once(path: str, reason: str) -> None:
-    log.warning(
-        "ignoring a value in the server's responses that this client cannot decode: %s (%s). Is "
-        "the server newer than this client?",
-        path,
-        reason,
+def _warn(path: str, reason: str) -> None:
+    warn(
+        log,
+        Code.VERSION_OUTDATED,
+        f"ignoring a value in the server's responses that this client cannot decode: {path} ({reason})",
+        "If the server is newer than this client, upgrade the client",
     )

@@ -37,13 +37,6 @@ class Spending:
         """The step tries that have reported usage beyond the limit of a budget whose policy is to pause."""
         self.answers: dict[str, list[dict[str, int]]] = {}
         """For each answer that can be fetched several times, the successive totals that were counted."""
-        self._warnings: set[str] = set()
-
-    def is_first_warning(self, subject: str) -> bool:
-        """Return whether this run has yet to warn about a subject, and note that it does now."""
-        is_first = subject not in self._warnings
-        self._warnings.add(subject)
-        return is_first
 
     @property
     def is_paused(self) -> bool:

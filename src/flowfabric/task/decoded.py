@@ -22,6 +22,8 @@ from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import STATE_COPY_SUFFIX, Role
 from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.reruns.calls import engine_code
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -84,12 +86,12 @@ async def keep_decoded(
                 )
             journal.keep(entry)
         except Unencodable as error:
-            log.warning(
-                Rule.DETERMINISM.cited(
-                    "the computed fields of %s may differ in a re-run: %s", "Compute them in a step"
-                ),
-                label,
-                error,
+            warn(
+                log,
+                Code.VALUE_NOT_RECORDED,
+                f"the computed fields of {label} may differ in a re-run: {error}",
+                Rule.DETERMINISM.advice("Compute them in a step"),
+                place=label,
             )
     return values
 
@@ -131,10 +133,12 @@ async def _keep_whole(
                 runtime.leased.hold_back(
                     type_misfit(f"the recorded argument {name!r} no longer has its parameter's type")
                 )
-            log.warning(
-                Rule.DETERMINISM.cited("the argument %r may differ in a re-run: %s", "Compute it in a step"),
-                name,
-                error,
+            warn(
+                log,
+                Code.VALUE_NOT_RECORDED,
+                f"the argument {name!r} may differ in a re-run: {error}",
+                Rule.DETERMINISM.advice("Compute it in a step"),
+                place=name,
             )
             continue
         if name in copies:
@@ -142,10 +146,11 @@ async def _keep_whole(
         elif is_equal(value, read) and (type(value) is type(read) or isinstance(value, (int, float))):
             new[name] = text
         else:
-            log.warning(
-                Rule.DETERMINISM.cited("the argument %r may differ in a re-run", "Annotate it as %s"),
-                name,
-                type(value).__name__,
+            warn(
+                log,
+                Code.VALUE_NOT_RECORDED,
+                f"the argument {name!r} may differ in a re-run",
+                Rule.DETERMINISM.advice(f"Annotate it as {type(value).__name__}"),
             )
     if new and runtime.claim.rollback is None:
         with engine_code():

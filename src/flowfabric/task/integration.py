@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import logging
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from flowfabric.codec import Undecodable, Unencodable
@@ -53,8 +52,6 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-
-log = logging.getLogger("flowfabric.worker")
 
 
 class Integration:
@@ -139,11 +136,6 @@ class Integration:
             branch.gate.timers.spent_pauses[branch.path] = branch.gate.code.line(branch.path).anchor
         else:
             branch.gate.timers.spent_pauses.pop(branch.path, None)
-
-    def warn_once(self, message: str) -> None:
-        """Log a warning, unless this run of the handler has logged it already."""
-        if self._runtime.spending.is_first_warning(message):
-            log.warning("%s", message)
 
     # Running code
 

@@ -5,7 +5,7 @@
 ``ff_clock`` is a clock that stands still until the test advances it. ``ff_engine`` is a running
 engine that uses that store and that clock.
 
-The fixtures need pytest-asyncio. Without it, the plugin only registers the conformance suite's marker.
+The fixtures need pytest-asyncio. The summary of FlowFabric's warnings does not.
 """
 
 from __future__ import annotations
@@ -13,13 +13,22 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from flowfabric.testing.warning_summary import WarningSummary
+from flowfabric.util.user_warnings import listeners
+
 if TYPE_CHECKING:
     import pytest
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the conformance suite's marker, and the fixtures if pytest-asyncio is installed."""
+    """Register the conformance suite's marker, the summary of warnings, and the fixtures if they work."""
     config.addinivalue_line("markers", "scenario(id): covers one entry of the acceptance list")
+    if not (
+        config.getoption("disable_warnings", default=False)
+        or config.pluginmanager.has_plugin("flowfabric.warnings")
+    ):
+        config.pluginmanager.register(summary := WarningSummary(), "flowfabric.warnings")
+        listeners.add(summary)
     if find_spec("pytest_asyncio") is not None and not config.pluginmanager.has_plugin("flowfabric.fixtures"):
         from flowfabric.testing import fixtures  # noqa: PLC0415 - the module needs pytest-asyncio
 

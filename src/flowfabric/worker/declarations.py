@@ -19,6 +19,8 @@ from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
 from flowfabric.engine.outages import LOCKED_RETRY_S, FaultLog, is_locked
 from flowfabric.handlers.signatures import underlying_function
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -91,10 +93,12 @@ class Publisher:
             if result == DeclarationPublished(has_rivals=False) or isinstance(result, errors.InvalidInput):
                 self._settled.add(kind)
         if refusal := next((error for error in results if isinstance(error, errors.InvalidInput)), None):
-            log.warning(
+            warn(
+                log,
+                Code.DECLARATION_REJECTED,
                 "a handler declaration was rejected, so runs submitted by name will not get that "
-                "handler's options: %r",
-                refusal,
+                f"handler's options: {refusal!r}",
+                "Correct the option that the error names",
             )
 
     async def withdraw(self, timeout_s: float) -> None:

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 from flowfabric.engine.outages import current_guard
 from flowfabric.util.sentry_scopes import current_scopes, use_scopes
 from flowfabric.util.threads import ThreadPool
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,9 +62,12 @@ def install_executor() -> None:
     if (created := _executor_of(loop)) is not None:
         loop.set_default_executor(RunExecutor(created))
     else:
-        log.warning(
-            "the default executor of this event loop cannot be read, so it is not replaced. Calls of "
-            "asyncio.to_thread may wait for those of other runs; set an executor with enough threads."
+        warn(
+            log,
+            Code.PLATFORM_UNSUPPORTED,
+            "the default executor of this event loop cannot be read, so it is not replaced, and calls of "
+            "asyncio.to_thread may wait for those of other runs",
+            "Set an executor with enough threads",
         )
 
 

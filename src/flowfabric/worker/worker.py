@@ -330,8 +330,8 @@ class Worker:
             StoreReplaced: the store was replaced, or upgraded by a newer version.
         """
         self._loop = asyncio.get_running_loop()
-        install_executor()
-        with self._serve_probes(), default_signals_in_children():
+        with self._serve_probes(), default_signals_in_children(), self._runner.warnings.applied():
+            install_executor()
             await self._work()
 
     def _serve_probes(self) -> ExitStack:

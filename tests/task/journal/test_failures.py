@@ -221,7 +221,7 @@ async def test_an_unstored_attribute_is_logged_and_using_it_holds_the_execution_
     await sim.advance(61)
     assert await reading.result() == 51
     assert await locking.state() not in ("completed", "failed")
-    assert caplog.text.count("the CardDeclined of step 'fail' is stored without lock (lock)") == 2
+    assert caplog.text.count("the CardDeclined of step 'fail' is stored without lock (lock)") == 1
     assert "the handler uses lock.locked" in caplog.text
 
 

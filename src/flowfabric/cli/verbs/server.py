@@ -29,6 +29,8 @@ from flowfabric.errors import StoreReplaced
 from flowfabric.observability.logs import configure_logging
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import store_for
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -158,11 +160,15 @@ def _announce(durability: Durability | None, settings: Settings, url: str, *, as
     now_ms = time.time_ns() // 1_000_000
     for token in settings.options.tokens:
         if token.expires_at is not None and token.expires_at <= now_ms:
-            log.warning(
-                "the token %r has expired and will be rejected; check its expires_at in the tokens file",
-                token.name,
+            warn(
+                log,
+                Code.TOKEN_EXPIRED,
+                f"the token {token.name!r} has expired and will be rejected",
+                "Check its expires_at in the tokens file",
             )
     if settings.options.insecure:
-        log.warning("anyone who can reach this address has full access; configure API tokens")
+        warn(
+            log, Code.SERVER_OPEN, "anyone who can reach this address has full access", "Configure API tokens"
+        )
     if as_json:
         print_json({"started": {"host": settings.host, "port": settings.port, "durability": durability}})

@@ -20,8 +20,12 @@ class Rule(Enum):
 
     def cited(self, problem: str, remedy: str) -> str:
         """Return a message without a final period, from a problem that names the call, and its remedy."""
+        return f"{problem.removesuffix('.')}. {self.advice(remedy)}"
+
+    def advice(self, remedy: str) -> str:
+        """Return a remedy, followed by this rule."""
         number, title = self.value
-        return f"{problem.removesuffix('.')}. {remedy}. Rule {number} of the contract: {title}"
+        return f"{remedy}. Rule {number} of the contract: {title}"
 
 
 def type_misfit(problem: str) -> str:

@@ -39,6 +39,8 @@ from flowfabric.engine.outages import reading_values
 from flowfabric.reruns.calls import engine_code
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code, codes_named
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, exceptions, signals, task_backends
@@ -58,6 +60,7 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     database: str | None = None
     retries: int | None = None
     strict: bool | None = None
+    ignore_warnings: tuple[str, ...] = ()
 
 
 class TaskArguments(TypedDict):
@@ -70,7 +73,6 @@ class TaskArguments(TypedDict):
 # Django creates a backend object per thread. These globals are shared, so a process opens each store once.
 _apps: Final[dict[tuple[str, Options], FlowFabric]] = {}
 _tasks: Final[dict[str, base.Task]] = {}
-_undeclared_queues: Final[set[str]] = set()
 _lock: Final = threading.RLock()
 
 log = logging.getLogger("flowfabric")
@@ -96,9 +98,18 @@ class FlowFabricBackend(BaseTaskBackend):
         super().__init__(alias, params)
         try:
             self._options = options = msgspec.convert(self.options, Options)
+            ignored = codes_named(options.ignore_warnings)
         except msgspec.ValidationError as error:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
-        app = import_string(options.app) if options.app else FlowFabric(options.url)
+        except ValueError as error:
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]['OPTIONS']['ignore_warnings'] must be {error}"
+            ) from None
+        app = (
+            import_string(options.app)
+            if options.app
+            else _apps.get((alias, options)) or FlowFabric(options.url)
+        )
         if not isinstance(app, FlowFabric) or (options.app and options.url):
             raise ImproperlyConfigured(
                 f"TASKS[{alias!r}]['OPTIONS'] must set either 'url' or 'app', not both, "
@@ -106,6 +117,7 @@ class FlowFabricBackend(BaseTaskBackend):
             )
         if options.strict is not None:
             app._app._strict = options.strict  # noqa: SLF001
+        app._app._warnings.ignored |= ignored  # noqa: SLF001
         self.ff = _apps.setdefault((alias, options), app)
 
     @property
@@ -191,15 +203,16 @@ class FlowFabricBackend(BaseTaskBackend):
                 _tasks[kind].queue_name if kind in _tasks else handler.lane
                 for kind, handler in self.ff.handlers.items()
             )
-            if queue in _undeclared_queues or queue in lanes:
+            if queue in lanes:
                 return
-            _undeclared_queues.add(queue)
-        log.warning(
-            "no imported task declares the queue %r, so its tasks may wait until a worker is started with "
-            "that queue; list your queues in TASKS[%r]['QUEUES'] to have all of them served",
-            queue,
-            self.alias,
-        )
+        with self.ff._app._warnings.applied():  # noqa: SLF001
+            warn(
+                log,
+                Code.QUEUE_UNDECLARED,
+                f"no imported task declares the queue {queue!r}, so its tasks may wait until a worker is "
+                "started with that queue",
+                f"List your queues in TASKS[{self.alias!r}]['QUEUES'] to have all of them served",
+            )
 
     @_unjournalled
     def get_result(self, result_id: str) -> base.TaskResult:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
@@ -45,6 +46,8 @@ from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.integration import Integration, UnrecordedAnswer, Variant
 from flowfabric.task.task import Task
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 RESENDS_MAX: Final = 5
 RESENT_STATUSES: Final = (429, 503)
@@ -285,10 +288,13 @@ class Exchange:
     def _warn_of_cookies(self, response: Any, answer: Answer) -> None:
         names = {line.partition("=")[0].strip() for line in _cookie_lines(response)}
         if not answer.is_paid and names - ROUTING_COOKIES:
-            self._run.warn_once(
+            warn(
+                logging.getLogger("flowfabric.worker"),
+                Code.COOKIE_NOT_RECORDED,
                 "A response to http_client has set a cookie. Cookies are not recorded, so a session ends "
-                "when the handler runs again, as after a wait. Sign in with the client's auth=, or make all "
-                "requests of a session in one step with an ordinary client."
+                "when the handler runs again, as after a wait",
+                "Sign in with the client's auth=, or make all "
+                "requests of a session in one step with an ordinary client.",
             )
 
     # The response for the handler

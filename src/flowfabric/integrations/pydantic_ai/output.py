@@ -28,6 +28,8 @@ from flowfabric.integrations.pydantic_ai.step_usage import StepUsage
 from flowfabric.integrations.pydantic_ai.steps import marking_final_errors
 from flowfabric.integrations.pydantic_ai.turns import check_tool
 from flowfabric.task.integration import is_recordable, return_type
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 T = TypeVar("T")
 
@@ -73,11 +75,12 @@ async def process_in_step(
                 raise
         if is_recordable(name, processed, returns):
             return _WithUsage(processed, usage.added) if usage.added else processed
-        log.warning(
-            "%s is a %s, which cannot be recorded, so it is computed again whenever the handler re-runs. "
-            "Annotate the output function with a return type that can be represented as JSON.",
-            name,
-            type(processed[0]).__name__,
+        warn(
+            log,
+            Code.VALUE_NOT_RECORDED,
+            f"{name} is a {type(processed[0]).__name__}, which cannot be recorded, so it is computed again "
+            "whenever the handler re-runs",
+            "Annotate the output function with a return type that can be represented as JSON",
         )
         usage.add(usage.added)  # A re-run adds it by processing the output again.
         return []

@@ -18,6 +18,8 @@ from flowfabric.reruns.branches import Branch, BranchingRun
 from flowfabric.reruns.calls import ANYIO, SLEEP
 from flowfabric.reruns.ordering import permits
 from flowfabric.reruns.ordering.gate import Gate
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -38,13 +40,13 @@ _COSTS: Final = {
 """The checks whose failure costs only time, so that no handler needs to be held back in advance."""
 
 _results: Final[dict[tuple[type, str], bool]] = {}
-_warned: Final[set[str]] = set()
 
 
 async def verify(hooks: LoopHooks) -> tuple[str, ...]:
     """Remove the hooks that do not work on the running loop, and return those that handlers may need."""
     if sys.version_info[:2] > NEWEST_TESTED:
-        _warn_once("this release of FlowFabric was not tested with this Python version; upgrade FlowFabric")
+        problem = "this release of FlowFabric was not tested with this Python version"
+        warn(log, Code.PLATFORM_UNSUPPORTED, problem, "Upgrade FlowFabric")
     broken = tuple([name for name in CHECKS if name not in _COSTS and not await _verify(hooks, name)])
     if broken:
         hooks.has_anyio = True  # The remaining checks would fail for the same reason.
@@ -75,14 +77,9 @@ async def _verify(hooks: LoopHooks, name: str) -> bool:
         hooks.remove(name)
         permits.is_enabled &= name != "semaphores"
         if name in _COSTS:
-            _warn_once(f"the internals of {name} differ from those that FlowFabric knows. {_COSTS[name]}")
+            problem = f"the internals of {name} differ from those that FlowFabric knows. {_COSTS[name]}"
+            warn(log, Code.PLATFORM_UNSUPPORTED, problem, "Upgrade FlowFabric")
     return _results[key]
-
-
-def _warn_once(message: str) -> None:
-    if message not in _warned:
-        _warned.add(message)
-        log.warning("%s", message)
 
 
 async def _passes(check: Callable[[Branch, Gate], Coroutine[Any, Any, bool]]) -> bool:

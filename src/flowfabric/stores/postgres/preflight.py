@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.stores.base import Durability
 from flowfabric.util.addresses import is_loopback
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric.stores.postgres.connections import Connections
@@ -62,10 +64,12 @@ async def attest(connections: Connections, required_level: str | None) -> Durabi
     if level == "D2" and "apple-darwin" in row["build"] and row["wal_sync_method"] != "fsync_writethrough":
         level = "D1"
         if required_level is None:
-            _logger.warning(
-                "%s runs on macOS, where commits still in the drive's cache can be lost on power failure. "
-                "Set wal_sync_method to fsync_writethrough on the server to prevent that.",
-                label,
+            warn(
+                _logger,
+                Code.STORAGE_UNSAFE,
+                f"{label} runs on macOS, where commits still in the drive's cache can be lost on power "
+                "failure",
+                "Set wal_sync_method to fsync_writethrough on the server to prevent that",
             )
             required_level = level
     required_level = required_level or DEFAULT_LEVEL
@@ -86,11 +90,12 @@ def warn_of_risks(settings: Settings) -> None:
             host for host, _ in link.addresses if not host.startswith("/") and not is_loopback(host)
         ]
         if remote_hosts and link.sslmode not in VERIFIED:
-            _logger.warning(
-                "traffic to PostgreSQL at %s, passwords included, can be intercepted "
-                "(sslmode is %s). Use ?sslmode=verify-full.",
-                ", ".join(remote_hosts),
-                link.sslmode,
+            warn(
+                _logger,
+                Code.TRAFFIC_UNENCRYPTED,
+                f"traffic to PostgreSQL at {', '.join(remote_hosts)}, passwords included, can be intercepted "
+                f"(sslmode is {link.sslmode})",
+                "Use ?sslmode=verify-full",
             )
 
 

@@ -24,6 +24,8 @@ from flowfabric.stores.sqlite.schema import (
     pending_migrations,
     rows_with_retry,
 )
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection
@@ -304,11 +306,12 @@ def _attest(connection: Connection, settings: Settings) -> Durability:
     safe = is_safe_to_share(driver.version)
     version = ".".join(str(part) for part in driver.version)
     if not safe and path != MEMORY:
-        _logger.warning(
-            "SQLite %s has a bug that can corrupt a shared file, so %s is locked for this process only. "
-            "Install apsw to share the file between processes.",
-            version,
-            path,
+        warn(
+            _logger,
+            Code.VERSION_OUTDATED,
+            f"SQLite {version} has a bug that can corrupt a shared file, so {path} is locked for this "
+            "process only",
+            "Install apsw to share the file between processes",
         )
     return Durability(
         level=level,
@@ -327,18 +330,19 @@ def _attest(connection: Connection, settings: Settings) -> Durability:
 
 def _warn_of_file_system(path: str, file_system: str) -> None:
     if file_system in filesystem.IN_MEMORY:
-        _logger.warning(
-            "%s is on a %s file system, which is held in memory, so a power loss erases it.",
-            path,
-            file_system,
+        warn(
+            _logger,
+            Code.STORAGE_UNSAFE,
+            f"{path} is on a {file_system} file system, which is held in memory, so a power loss erases it",
+            "Use a local disk",
         )
         return
-    _logger.warning(
-        "%s is on a %s file system. Durability depends on the remote machine, and processes on two "
-        "machines (including a host and its virtual machine) can corrupt the file. Use a local disk, or a "
-        "PostgreSQL or Valkey server for several machines.",
-        path,
-        file_system,
+    warn(
+        _logger,
+        Code.STORAGE_UNSAFE,
+        f"{path} is on a {file_system} file system. Durability depends on the remote machine, and processes "
+        "on two machines (including a host and its virtual machine) can corrupt the file",
+        "Use a local disk, or a PostgreSQL or Valkey server for several machines",
     )
 
 

@@ -32,6 +32,8 @@ from flowfabric.stores.valkey.upgrade import (
     use_format_4_library,
 )
 from flowfabric.util.addresses import is_loopback
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -92,18 +94,20 @@ def warn_of_risks(settings: Settings, version: str) -> None:
         version: the server's Valkey version.
     """
     if settings.socket is None and not settings.tls and not is_loopback(settings.host):
-        _logger.warning(
-            "traffic to %s, passwords included, can be intercepted. Use valkeys:// and TLS.",
-            settings.label,
+        warn(
+            _logger,
+            Code.TRAFFIC_UNENCRYPTED,
+            f"traffic to {settings.label}, passwords included, can be intercepted",
+            "Use valkeys:// and TLS",
         )
     numbers = tuple(int(part) for part in version.split(".") if part.isascii() and part.isdigit())
     patched = next((least for least in PATCHED if least[:2] == numbers[:2]), numbers)
     if numbers < patched:
-        _logger.warning(
-            "%s runs Valkey %s, which has known security holes. Upgrade to %s.",
-            settings.label,
-            version,
-            ".".join(map(str, patched)),
+        warn(
+            _logger,
+            Code.VERSION_OUTDATED,
+            f"{settings.label} runs Valkey {version}, which has known security holes",
+            f"Upgrade to {'.'.join(map(str, patched))}",
         )
 
 

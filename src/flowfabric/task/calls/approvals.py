@@ -55,6 +55,8 @@ from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -181,10 +183,11 @@ class ApprovalWait:
             if self._journal_key not in journal.recorded:
                 check(self._request)
                 if self._notify is not None and not (self._terms.of or self._terms.escalate_to):
-                    log.warning(
-                        "the approval %r names nobody, so `notify` is never called. Pass `of`, or send the "
-                        "notification in a step",
-                        self._name,
+                    warn(
+                        log,
+                        Code.NOBODY_TO_NOTIFY,
+                        f"the approval {self._name!r} names nobody, so `notify` is never called",
+                        "Pass `of`, or send the notification in a step",
                     )
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             for recorded in self._question.prompt.choices:

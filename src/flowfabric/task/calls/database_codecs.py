@@ -20,6 +20,8 @@ from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.errors import InvalidInput
 from flowfabric.reruns.branches import active_branch
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -77,12 +79,18 @@ class RowCodecs(Codecs):
                 awaitable.close()
             problem = (
                 f"The codec {name!r} is async, so once(...) cannot call it from a sync function in the event "
-                "loop. Use an async_sessionmaker, or run the function with asyncio.to_thread."
+                "loop"
             )
+            remedy = "Use an async_sessionmaker, or run the function with asyncio.to_thread"
             if not is_encoding:
-                raise InvalidInput(problem, field="once")
+                raise InvalidInput(f"{problem}. {remedy}.", field="once")
             # Earlier releases ran such programs, with plain rows.
-            log.warning("%s The result's row is stored without that codec.", problem)
+            warn(
+                log,
+                Code.CODEC_SKIPPED,
+                f"{problem}, and the result's row is stored without that codec",
+                remedy,
+            )
             return None
 
         async def awaited() -> Any:

@@ -24,6 +24,8 @@ from flowfabric.task.journal.failures import PaidFor
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.blocks import transparent_context
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping
@@ -144,8 +146,7 @@ class PaidCall(ReserveBlock):
 
     def _warn(self, problem: str, remedy: str) -> None:
         counted = "its reservation counts" if any(self._spent.values()) else "nothing counts for it"
-        if self._runtime.spending.is_first_warning(f"{self._name}: {problem}"):
-            log.warning("%s was answered, but %s, so %s. %s", self._name, problem, counted, remedy)
+        warn(log, Code.USAGE_UNKNOWN, f"{self._name} was answered, but {problem}, so {counted}", remedy)
 
     # Sharing the cost with enclosing blocks
 

@@ -28,6 +28,8 @@ from flowfabric.core.journal.roles import ACTIONS, JournalKey, Role, full_name_o
 from flowfabric.reruns.branches import current_tries
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -195,6 +197,9 @@ class Question:
         The module docstring lists the exceptions.
         """
         last, proposed = self._current, self._own
+        remedy = Rule.DETERMINISM.advice(
+            "Build the text only from the handler's input and the results of steps"
+        )
         if not self._has_same_input(last):
             return True
         is_same_attempt, is_same_code = (
@@ -207,12 +212,11 @@ class Question:
             if last.is_volatile:
                 return False
             if has_continued or last.changes or last.other not in ("", other):
-                log.warning(
-                    Rule.DETERMINISM.cited(
-                        "the question %r differs from run to run, so its original text is kept",
-                        "Build the text only from the handler's input and the results of steps",
-                    ),
-                    self._name,
+                warn(
+                    log,
+                    Code.QUESTION_VARIES,
+                    f"the question {self._name!r} differs from run to run, so its original text is kept",
+                    remedy,
                 )
                 await self._note(replace(last, is_volatile=True))
                 return False
@@ -233,7 +237,12 @@ class Question:
                 await self._note(replace(proposed, ordinal=last.ordinal, is_volatile=last.is_volatile))
                 return False
         if is_same_attempt and last.changes >= CHANGES_MAX:
-            log.warning("the question %r has changed too often, and is not asked again", self._name)
+            warn(
+                log,
+                Code.QUESTION_VARIES,
+                f"the question {self._name!r} has changed too often, and is not asked again",
+                remedy,
+            )
             return False
         return True
 

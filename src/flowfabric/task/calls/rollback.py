@@ -57,6 +57,8 @@ from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.matching.format_4.bound_values import format_4_digest
 from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util import arguments
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -274,7 +276,12 @@ def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:
     if journal.is_strict:
         remedy += ". If this one is right, replay the run with trust_journal, and otherwise undo by hand"
         return LookupError(Rule.CLEANUP.cited(problem, remedy))
-    log.warning("%s: %s. It runs anyway", runtime.execution_id, Rule.CLEANUP.cited(problem, remedy))
+    warn(
+        log,
+        Code.COMPENSATION_IN_DOUBT,
+        f"{runtime.execution_id}: {problem}. It runs anyway",
+        Rule.CLEANUP.advice(remedy),
+    )
     return None
 
 

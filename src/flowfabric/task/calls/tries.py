@@ -46,6 +46,8 @@ from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout, timer_key
 from flowfabric.task.journal.step_values import coded_step_bytes
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -282,10 +284,12 @@ class Tries:
             raise
         finally:
             if not was_stopped and (limit.expired() or loop.time() > (limit.when() or math.inf)):
-                log.warning(
-                    "%s ended after its time limit, and its outcome counts. To have it stopped in time, do "
-                    "not block the event loop, and let CancelledError propagate",
-                    self.describe(),
+                warn(
+                    log,
+                    Code.STEP_OVERRAN,
+                    f"{self.describe()} ended after its time limit, and its outcome counts",
+                    "To have it stopped in time, do not block the event loop, and let CancelledError "
+                    "propagate",
                 )
 
     def _report_if_late(self, function: Callable[[], Any], limit: asyncio.Timeout) -> Any:
@@ -298,10 +302,12 @@ class Tries:
             raise
         finally:
             if limit.expired() and not was_stopped:
-                log.warning(
-                    "%s kept running after its time limit, because a thread cannot be stopped. Its outcome "
-                    "is dropped, but its effects remain. Use process=True or `async def` to stop it in time",
-                    self.describe(),
+                warn(
+                    log,
+                    Code.STEP_OVERRAN,
+                    f"{self.describe()} kept running after its time limit, because a thread cannot be "
+                    "stopped. Its outcome is dropped, but its effects remain",
+                    "Use process=True or `async def` to stop it in time",
                 )
 
     async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:

@@ -1,12 +1,13 @@
-"""The warnings about clean-up in ``finally`` and ``except`` blocks, each logged once for a handler."""
+"""The warnings about clean-up in ``finally`` and ``except`` blocks."""
 
 from __future__ import annotations
 
 import logging
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakKeyDictionary
 
 from flowfabric.core.journal.contract import Rule
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric.handlers import Handler
@@ -26,13 +27,12 @@ PRECEDED_RETRY: Final = (
     "worked after that call, and does not repeat it"
 )
 
-_warned: Final[WeakKeyDictionary[Handler[..., Any], set[str]]] = WeakKeyDictionary()
-
 
 def warn_of_cleanup(
     problem: str, handler: Handler[..., Any] | None, place: str, *, remedy: str = "on_end"
 ) -> None:
-    """Log one of this module's problems, unless this process has logged it for the handler."""
-    if handler is not None and problem not in (warned := _warned.setdefault(handler, set())):
-        warned.add(problem)
-        log.warning(Rule.CLEANUP.cited(problem, f"Register it with task.{remedy}"), handler.kind, place)
+    """Warn of one of this module's problems, once for a handler, because a block often has several calls."""
+    if handler is not None:
+        code = Code.CLEANUP_BEFORE_RETRY if problem == PRECEDED_RETRY else Code.CLEANUP_SKIPPABLE
+        advice = Rule.CLEANUP.advice(f"Register it with task.{remedy}")
+        warn(log, code, problem % (handler.kind, place), advice, place=problem)

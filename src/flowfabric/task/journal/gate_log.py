@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.order import Event, Splice, decode_splice, encode_splice, key_digest
-from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role, attachment_role
+from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role, attachment_role, split
 from flowfabric.reruns.ordering.order import Change, Order
 from flowfabric.reruns.ordering.restorations import deleted_places
 from flowfabric.task.journal.entries import Entries, attachment_key
 from flowfabric.task.journal.failures import Cleanup, Failure, retried_failures, retried_timers
 from flowfabric.task.stored_errors.exceptions import StepFailure
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -237,15 +239,14 @@ class GateLog:
         assert failure.stored is not None
         assert failure.stored_at is not None
         if failure.stored.lost:
-            log.warning(
-                Rule.DETERMINISM.cited(
-                    "the %s of step %r is stored without %s; if a re-run uses any of the missing "
-                    "data, the run is held back",
-                    "Read such data inside the step",
-                ),
-                type(failure.error).__qualname__,
-                failure.journal_key[0],
-                ", ".join(failure.stored.lost),
+            name, lost = failure.journal_key[0], ", ".join(failure.stored.lost)
+            warn(
+                log,
+                Code.ERROR_DATA_LOST,
+                f"the {type(failure.error).__qualname__} of step {name!r} is stored without {lost}; if a "
+                "re-run uses any of the missing data, the run is held back",
+                Rule.DETERMINISM.advice("Read such data inside the step"),
+                place=f"{split(name)[1]} {lost}",
             )
         entry = await self._entries.record_result(
             failure.stored_at, Role.FAILURE, failure.stored, StepFailure, **failure.timing()

@@ -45,6 +45,8 @@ from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -508,14 +510,12 @@ class Waits:
     async def _come_back(self, interrupted: Iterable[str], now: int) -> int:
         """Record and return the time at which to resume a handler whose busy branches are interrupted."""
         count = self._interruption_count()
-        log.warning(
-            Rule.DETERMINISM.cited(
-                "the handler of %s is suspended while %s is still running outside a step; that "
-                "code will start again",
-                "Put it into a step",
-            ),
-            self._journal.claim.execution_id,
-            ", ".join(interrupted),
+        warn(
+            log,
+            Code.WORK_OUTSIDE_STEP,
+            f"the handler of {self._journal.claim.execution_id} is suspended while {', '.join(interrupted)} "
+            "is still running outside a step; that code will start again",
+            Rule.DETERMINISM.advice("Put it into a step"),
         )
         wake_at = now + int(SLEEP_FACTOR * PATIENCE_S * 2**count * 1_000)
         return (

@@ -36,6 +36,8 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
@@ -198,11 +200,12 @@ class JournalGuard:
         if holds_misfits:
             self._hold_back(reason, f"{new} runs, even if {skipped} has done the same work", role)
         self.has_records = False
-        log.warning(
-            "%s: %s. The new call runs anyway; in a strict app, or if the handler had version= set, the "
-            "run would be held back",
-            self._leased.lease.claim.execution_id,
-            reason,
+        warn(
+            log,
+            Code.STEP_SKIPPED,
+            f"{self._leased.lease.claim.execution_id}: {reason}",
+            "The new call runs anyway; in a strict app, or if the handler had version= set, the run would "
+            "be held back",
         )
 
     def is_misfit(self, journal_key: JournalKey, role: Role, gate: Gate) -> bool:

@@ -49,6 +49,7 @@ from flowfabric.testing.simulation.stalls import StallWatch
 from flowfabric.testing.simulation.staying import StayingHandlers
 from flowfabric.testing.simulation.timers import Timers
 from flowfabric.util.arguments import milliseconds
+from flowfabric.util.user_warnings import LoggedWarning, WarningLog
 from flowfabric.worker.heartbeat import renew
 
 if TYPE_CHECKING:
@@ -164,6 +165,7 @@ class Simulation:
         answers: payloads by signal or approval name. Every wait for such a name is answered immediately.
         engine: the engine on the simulation's store, with the codecs and layers of the deployed app.
         url: the URL of the simulation's store.
+        warnings: the warnings that the simulation has logged, each with ``code`` and ``message``.
     """
 
     engine: Engine
@@ -187,6 +189,9 @@ class Simulation:
             raise errors.InvalidInput(field="now", value=str(now), rule="a time with a zone, such as UTC")
         self.answers: dict[str, Any] = {}
         self.url = url
+        self.warnings: list[LoggedWarning] = []
+        self._warning_log = WarningLog(ff._warnings.ignored)
+        self._own_logs: dict[FlowFabric, WarningLog] = {}
         self._app = ff
         self._apps: dict[FlowFabric, tuple[Engine, AnyEngine, AnyEngine]] = {}
         """The apps in the order of their first deployment, each with its engine and those of ``_connect``."""
@@ -210,6 +215,7 @@ class Simulation:
             )
         app, self._context = self._app, copy_context()
         async with self._exits as exits:
+            exits.enter_context(self._warning_log.overriding_default())
             self.url = await exits.enter_async_context(scratch_url(self.url))
             store = self._make_store()
             self._clock.attach(store)
@@ -223,6 +229,7 @@ class Simulation:
                 tracing=app.tracing,
             )
             exits.push_async_callback(engine.stop)
+            self._warning_log.listed = self.warnings  # The scratch store says nothing about the app.
             self.engine = cast("Engine", engine)
             self._responder = AutoResponder(lambda: self.engine, app.namespace)
             self._activity.watch(engine.notifier)
@@ -346,6 +353,7 @@ class Simulation:
                 alike = next((other for other in self._apps if _layers_of(other) == _layers_of(app)), None)
                 self._apps[app] = await self._engines_for(app) if alike is None else self._apps[alike]
                 app._engines.simulated = self._apps[app][1]
+                self._own_logs[app], app._warnings = app._warnings, self._warning_log
                 self._pool_setups.enter_context(preparing(partial(note_simulated, app.url)))
             await app._run_on_start()
         except BaseException:
@@ -354,6 +362,7 @@ class Simulation:
         finally:
             if self._app in self._apps:
                 self.engine, self._app_engine, self._worker_engine = self._apps[self._app]
+                self._warning_log.ignored = self._own_logs[self._app].ignored
         duty_loop = app._scanners_of(self.engine)
         assert duty_loop is not None
         self._timers = Timers(self.engine, duty_loop.duties)
@@ -371,7 +380,7 @@ class Simulation:
 
     def _release_apps(self) -> None:
         for app in self._apps:
-            app._engines.simulated = None
+            app._engines.simulated, app._warnings = None, self._own_logs[app]
         self._pool_setups.close()
 
     async def _start_worker(self) -> None:
@@ -690,6 +699,11 @@ class SyncSimulation:
     def url(self) -> str:
         """The URL of the simulation's store."""
         return self._simulation.url
+
+    @property
+    def warnings(self) -> list[LoggedWarning]:
+        """The warnings that the simulation has logged, each with ``code`` and ``message``."""
+        return self._simulation.warnings
 
     def settle(self) -> None:
         """See ``Simulation.settle``."""

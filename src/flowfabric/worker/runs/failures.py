@@ -15,6 +15,8 @@ from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.stored_errors.exceptions import RemoteTraceback
 from flowfabric.util.redaction import Redactor, mask
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,10 +107,12 @@ def warn_of_swallowed_interrupt(claim: ClaimedWork, error: BaseException | None)
             "the handler of %s was interrupted, and its cleanup failed", claim.execution_id, exc_info=error
         )
     if error is None:
-        log.warning(
-            "the handler of %s kept running after its lease was given up or lost, so its result is "
-            "not used. Catch Exception rather than BaseException, so that interrupts can propagate",
-            claim.execution_id,
+        warn(
+            log,
+            Code.INTERRUPT_SWALLOWED,
+            f"the handler of {claim.execution_id} kept running after its lease was given up or lost, so its "
+            "result is not used",
+            "Catch Exception rather than BaseException, so that interrupts can propagate",
         )
 
 

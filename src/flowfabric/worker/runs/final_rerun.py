@@ -21,6 +21,7 @@ from flowfabric.reruns.calls import current_call
 from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
+from flowfabric.util.user_warnings import MUTED, origin
 from flowfabric.worker.runs.failures import describe
 from flowfabric.worker.runs.invocation import Invocation, encoded_result
 from flowfabric.worker.runs.outcomes import Failed, HeldBack, Outcome
@@ -89,6 +90,7 @@ class FinalReruns:
         async def run() -> Outcome:
             lease.task = asyncio.current_task()
             current_guard.set(engine)
+            origin.set(MUTED)
             return await rerun.run()
 
         running = asyncio.create_task(run(), name=f"flowfabric final re-run {real.claim.execution_id}")

@@ -38,6 +38,8 @@ from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_clean
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 from flowfabric.worker.runs.failures import (
     FINAL,
     category_of,
@@ -338,14 +340,14 @@ class Invocation:
         if self._worker.reruns_at_end:
             leased.lease.result = data, self._new_state
         if self._unreached_steps and not leased.lease.is_interrupted:
-            log.warning(
-                Rule.CLEANUP.cited(
-                    "%s is completing without having reached these recorded steps: %s. Their effects "
-                    "are not undone",
-                    "To undo a step only when the run fails permanently, use task.on_rollback",
+            warn(
+                log,
+                Code.STEPS_UNREACHED,
+                f"{claim.execution_id} is completing without having reached these recorded steps: "
+                f"{self._unreached_steps}. Their effects are not undone",
+                Rule.CLEANUP.advice(
+                    "To undo a step only when the run fails permanently, use task.on_rollback"
                 ),
-                claim.execution_id,
-                self._unreached_steps,
             )
         following = None
         if data is not None:
@@ -424,10 +426,12 @@ def encoded_result(claim: ClaimedWork, result: Any, expected: Any) -> tuple[byte
         return encode_result(result, expected, claim.execution_id)
     except (Undecodable, Unencodable) as error:
         encoded = encode_value(result)
-        log.warning(
-            "the result of %s does not match its annotation, so reading it as the annotated type "
-            "will give a different value: %s",
-            claim.execution_id,
-            error,
+        warn(
+            log,
+            Code.RESULT_UNVALIDATED,
+            f"the result of {claim.execution_id} does not match its annotation, so reading it as the "
+            f"annotated type will give a different value: {error}",
+            "Correct the value or the return type",
+            place="result",
         )
         return encoded

@@ -32,6 +32,8 @@ from flowfabric.task.journal.failures import Failure, is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
 from flowfabric.task.leases.writes import WriteCount
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 from flowfabric.worker.runs.failures import (
     category_of,
     describe,
@@ -169,8 +171,13 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
         log.exception("the outcome of %s could not be recorded, so the handler will run again", execution_id)
     else:
         if type(result) is ExecutionCompleted and result.unread_signals:
-            unread = "%s has completed without reading the signals that it accepted: %s"
-            log.warning(unread, execution_id, ", ".join(result.unread_signals))
+            unread = ", ".join(result.unread_signals)
+            warn(
+                log,
+                Code.SIGNALS_UNREAD,
+                f"{execution_id} has completed without reading the signals that it accepted: {unread}",
+                "If they matter, send them to another run",
+            )
         elif type(outcome) is Failed and isinstance(result, TerminalFailed):
             log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
         elif type(outcome) is Failed:
@@ -268,8 +275,10 @@ async def _requested_delay_ms(leased: LeasedEngine, error: BaseException) -> int
 def warn_of_late_stop(lease: Lease) -> None:
     """Log a warning if a cancelled handler has outlasted its lease, after which a rollback does not wait."""
     if lease.was_cancelled and lease.may_have_expired():
-        log.warning(
-            "the handler of %s took longer than its lease to stop, so its rollback may have run before its "
-            "last effects. Shorten its clean-up, or raise lease_ttl",
-            lease.claim.execution_id,
+        warn(
+            log,
+            Code.STOP_TOO_SLOW,
+            f"the handler of {lease.claim.execution_id} took longer than its lease to stop, so its rollback "
+            "may have run before its last effects",
+            "Shorten its clean-up, or raise lease_ttl",
         )

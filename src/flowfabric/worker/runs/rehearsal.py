@@ -22,6 +22,7 @@ from flowfabric.reruns.branches import UNORDERED, current_branch
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, is_interrupt
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease, Stop
+from flowfabric.util.user_warnings import MUTED, origin
 from flowfabric.worker.runs.invocation import Invocation
 from flowfabric.worker.runs.outcomes import Failed, Outcome
 
@@ -72,6 +73,7 @@ async def rehearse(
     async def run() -> Outcome:
         lease.task = asyncio.current_task()
         current_guard.set(engine)
+        origin.set(MUTED)
         return await invocation.run()
 
     limit_s, wait = min(REHEARSAL_S, real.timed_out_at - time.monotonic()), real.pool_wait

@@ -27,6 +27,8 @@ from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
 from flowfabric.util.sentry_scopes import SENTRY, fork_scopes
+from flowfabric.util.user_warnings import current_log, origin, warn
+from flowfabric.util.warning_codes import Code
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here
 from flowfabric.worker.logs import start_capture, stop_capture
 from flowfabric.worker.runs.cache import RunCache
@@ -114,6 +116,7 @@ class Runner:
 
         It is cached at start-up, because looking it up takes a system call on Python 3.11.
         """
+        self.warnings = current_log()
         self._carried = carried or CarriedVariables()
         self.cache = RunCache(cache_limits or CacheLimits())
         self._hooks: hooks.LoopHooks | None = None
@@ -167,11 +170,13 @@ class Runner:
             raise
         if broken_hooks:
             self._worker = self._worker._replace(broken_hooks=broken_hooks)
-            log.warning(
-                "these asyncio hooks do not work with this Python version or event loop: %s. Handlers "
-                "that run calls concurrently or set asyncio timeouts are held back until a worker with "
-                "working hooks runs them",
-                ", ".join(broken_hooks),
+            warn(
+                log,
+                Code.PLATFORM_UNSUPPORTED,
+                "these asyncio hooks do not work with this Python version or event loop: "
+                f"{', '.join(broken_hooks)}",
+                "Handlers that run calls concurrently or set asyncio timeouts are held back until a worker "
+                "with working hooks runs them",
             )
 
     def stop(self) -> None:
@@ -227,6 +232,7 @@ class Runner:
         task = lease.task = asyncio.current_task(self.loop)
         leased = LeasedEngine(self._engine, self._namespace, lease, self._outage)
         current_guard.set(leased)
+        origin.set((self.warnings, claim.execution_kind, claim.execution_id))
         try:
             if self._final_reruns is None:
                 outcome = await self._outcome(lease, leased, slot)

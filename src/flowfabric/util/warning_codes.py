@@ -1,0 +1,83 @@
+"""The codes of the warnings about a user's code or configuration. A released code never changes."""
+
+from __future__ import annotations
+
+from enum import Enum, unique
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.util.spelling import similar_names
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+@unique
+class Code(Enum):
+    """A kind of warning. Users see its name in lower case, and the reference page shows its value."""
+
+    # Values
+    RESULT_UNVALIDATED = "A result does not fit its return type, and is stored as it was returned."
+    VALUE_CHANGED = "A part of a value is decoded as another class, or without one of its settings."
+    VALUE_NOT_RECORDED = "A computed argument or an agent's output cannot be recorded, and may differ later."
+    ERROR_DATA_LOST = "A step's exception is stored without some of its attributes."
+    INPUT_IGNORED = "A handler that takes no input was given one."
+    SCHEMA_NOT_ENFORCED = "A wait's `schema` has keywords that are not checked."
+    CODEC_SKIPPED = "A database step's result is stored without an async codec."
+    VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."
+
+    # Steps and waits
+    STEP_SKIPPED = "A new call runs although the code has not reached a recorded step."
+    STEPS_UNREACHED = "A run completes without having reached some recorded steps."
+    STEP_OVERRAN = "A step could not be stopped at its time limit."
+    WORK_OUTSIDE_STEP = "A run is suspended while code outside steps is busy, so that code starts again."
+    INTERRUPT_SWALLOWED = "A handler has caught the interrupt that should have stopped it."
+    SIGNALS_UNREAD = "A run has completed without reading signals that it accepted."
+    QUESTION_VARIES = "A question's text differs between re-runs."
+    NOBODY_TO_NOTIFY = "An approval has `notify`, but names nobody."
+    USAGE_UNKNOWN = "A paid call's usage is missing or cannot be read."
+    COOKIE_NOT_RECORDED = "A response to `http_client` has set a cookie, which a re-run lacks."
+
+    # Endings
+    CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
+    CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
+    COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
+    STOP_TOO_SLOW = "A cancelled handler has taken longer than its lease to stop."
+
+    # Configuration
+    LIMIT_LIFTED = "A submission's `timeout_policy` removes a limit of its handler."
+    SETTING_IGNORED = "An option of the app or an environment variable has no effect."
+    QUEUE_UNDECLARED = "A Django task is sent to a queue that workers may not serve."
+    DECLARATION_REJECTED = "The store has refused a handler's declaration."
+    HASH_SEED_UNUSED = "A worker cannot use its store's hash seed."
+    PLATFORM_UNSUPPORTED = "This Python, event loop or AnyIO is untested, or a hook does not work with it."
+    VERSION_OUTDATED = "SQLite or Valkey has a known defect, or a client is older than its server."
+    STORAGE_UNSAFE = "The store's disk or file system may lose commits."
+    TRAFFIC_UNENCRYPTED = "A connection to another host can be intercepted."
+    SERVER_OPEN = "A server accepts requests without a token."
+    TOKEN_EXPIRED = "A configured API token has expired."  # noqa: S105 - a description
+
+    def __str__(self) -> str:
+        return self.name.lower()
+
+
+PER_RUN: Final = frozenset(
+    {
+        Code.STEP_SKIPPED,
+        Code.STEPS_UNREACHED,
+        Code.STEP_OVERRAN,
+        Code.SIGNALS_UNREAD,
+        Code.COMPENSATION_IN_DOUBT,
+        Code.STOP_TOO_SLOW,
+    }
+)
+"""The warnings that may call for action on one run or due time, and are therefore logged for each."""
+
+
+def codes_named(names: Iterable[object]) -> frozenset[Code]:
+    """Return the codes with these names, or raise ``ValueError`` with what is expected."""
+    known, wanted = {str(code): code for code in Code}, list(map(str, names))
+    for name in wanted:
+        if name not in known:
+            example, *_ = *similar_names(name, known), str(Code.INPUT_IGNORED)
+            raise ValueError(f"a list of warning codes, such as {example!r}")
+    return frozenset(known[name] for name in wanted)
