@@ -141,9 +141,9 @@ def test_a_command_line_gets_the_declaration_of_its_action(line, writes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("store_format", [3, 4])
+@pytest.mark.parametrize("store_format", [3, 4, 5])
 @pytest.mark.parametrize("kind", KINDS)
-def test_readers_read_a_store_of_format_3_or_4_and_leave_it_unchanged(kind, store_format, shell, filled):
+def test_readers_read_a_store_of_formats_3_to_5_and_leave_it_unchanged(kind, store_format, shell, filled):
     ids = filled(kind, store_format)
     before = asyncio.run(format_marks(shell.url))
     for command, arguments in READERS.items():
@@ -167,7 +167,7 @@ def test_readers_refuse_a_store_of_format_2_until_it_is_migrated(kind, shell, fi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("store_format", [2, 3, 4])
+@pytest.mark.parametrize("store_format", [2, 3, 4, 5])
 @pytest.mark.parametrize("kind", KINDS)
 def test_commands_without_an_engine_leave_an_older_store_unchanged(kind, store_format, shell, filled):
     ids = filled(kind, store_format)
@@ -176,14 +176,14 @@ def test_commands_without_an_engine_leave_an_older_store_unchanged(kind, store_f
         is_unavailable = command == "backup" and kind != "sqlite"
         assert (run(shell, command, arguments, ids) != 0) == is_unavailable, (command, shell.err)
     code, printed = shell.run("migrate", "--check")
-    assert (code, "format 5" in printed) == (1, True)
-    assert [number for number in (3, 4) if f"format {number}" in printed] == [*range(store_format + 1, 5)]
+    assert (code, "format 6" in printed) == (1, True)
+    assert [number for number in (3, 4, 5) if f"format {number}" in printed] == [*range(store_format + 1, 6)]
     assert asyncio.run(format_marks(shell.url)) == before
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["migrate", "lane pause default"])
-@pytest.mark.parametrize("store_format", [3, 4])
+@pytest.mark.parametrize("store_format", [3, 4, 5])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_command_that_writes_upgrades_the_store(kind, store_format, line, shell, filled):
     filled(kind, store_format)
@@ -192,7 +192,7 @@ def test_a_command_that_writes_upgrades_the_store(kind, store_format, line, shel
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("store_format", [3, 4])
+@pytest.mark.parametrize("store_format", [3, 4, 5])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_check_upgrades_no_store_that_a_dependency_opens(kind, store_format, shell, filled):
     filled(kind, store_format)

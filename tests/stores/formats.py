@@ -13,12 +13,18 @@ from tests.support import postgres, valkey
 KINDS = ("sqlite", "postgres", "valkey", "cluster")
 
 _SQLITE_UNDO = {
+    5: "DELETE FROM migration WHERE number > 8; "
+    "ALTER TABLE state RENAME clock_reached_ms TO clock_highest_ms",
     4: "DELETE FROM migration WHERE number > 7; ALTER TABLE state RENAME clock_highest_ms TO clock_latest_ms",
     3: "DELETE FROM migration WHERE number > 6; ALTER TABLE state RENAME clock_latest_ms TO clock_peak_ms",
     2: "DELETE FROM migration WHERE number > 5; ALTER TABLE state RENAME clock_peak_ms TO clock_mark_ms; "
     "ALTER TABLE state DROP notices",
 }
 _POSTGRES_UNDO = {
+    5: "DELETE FROM migration WHERE number > 10; ALTER TABLE state RENAME clock_ahead_ms TO clock_lead_ms; "
+    "ALTER FUNCTION store_records RENAME TO apply_records; "
+    "DO $$ BEGIN EXECUTE replace(pg_get_functiondef('apply_records'::regproc), "
+    "'clock_ahead_ms', 'clock_lead_ms'); END $$",
     4: "DELETE FROM migration WHERE number > 9; ALTER TABLE state RENAME clock_lead_ms TO clock_delta_ms; "
     "ALTER FUNCTION apply_records RENAME TO commit_records; "
     "DO $$ BEGIN EXECUTE replace(pg_get_functiondef('commit_records'::regproc), "
@@ -36,7 +42,7 @@ _POSTGRES_UNDO = {
     "ALTER TABLE state RENAME clock_skew_ms TO clock_shift_ms; "
     "ALTER TABLE state DROP server_started_at, DROP table_oid, DROP skipped_events, DROP version_base",
 }
-VALKEY_STATES = {4: ("state_4", 7), 3: ("shard_state", 6), 2: ("shard", 5)}
+VALKEY_STATES = {5: ("state_5", 8), 4: ("state_4", 7), 3: ("shard_state", 6), 2: ("shard", 5)}
 
 
 def url_of(kind, folder):
@@ -56,8 +62,8 @@ def connect(store):
 
 
 async def lower(url, store_format):
-    """Turn a closed store of the current format into one of format 2, 3 or 4, with the same records."""
-    store, steps = store_for(url), range(4, store_format - 1, -1)
+    """Turn a closed store of the current format into one of formats 2 to 5, with the same records."""
+    store, steps = store_for(url), range(5, store_format - 1, -1)
     if url.startswith("sqlite"):
         with closing(apsw.Connection(store.path)) as connection:
             connection.execute("; ".join(_SQLITE_UNDO[step] for step in steps))

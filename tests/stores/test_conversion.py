@@ -225,7 +225,7 @@ async def test_valkey_shows_programs_of_format_2_a_layout_that_they_refuse(is_ne
     store = valkey.server().store(tmp_path) if is_new else await format_2("valkey", tmp_path, [])
     await converted(store)
     old = Shards(store.settings.prefix, 1).home.tag + "shard"
-    assert valkey.server().ask("HINCRBY", old, "layout", "0") == b":8"
+    assert valkey.server().ask("HINCRBY", old, "layout", "0") == b":9"
     assert b"not an integer" in valkey.server().ask("HINCRBY", old, "commits", "1")
 
 

@@ -1,4 +1,4 @@
-"""A store of format 3 or 4 is upgraded whole, and processes of that format can no longer write to it."""
+"""A store of format 3, 4 or 5 is upgraded whole, and processes of that format can no longer write to it."""
 
 import asyncio
 from contextlib import closing
@@ -22,7 +22,7 @@ from tests.stores.postgres.sessions import until_blocked
 from tests.support import postgres, valkey
 
 
-@pytest.fixture(params=[3, 4])
+@pytest.fixture(params=[3, 4, 5])
 def store_format(request):
     return request.param
 
@@ -40,6 +40,8 @@ def test_the_migrations_of_earlier_formats_keep_their_checksums():
     assert postgres_schema.MIGRATIONS[7].checksum.startswith("4b355523cbf56f89")
     assert sqlite_schema.MIGRATIONS[6].checksum.startswith("9352aebc6eb38ca4")
     assert postgres_schema.MIGRATIONS[8].checksum.startswith("de88bf415d61b595")
+    assert sqlite_schema.MIGRATIONS[7].checksum.startswith("ea05fb7d7cf67900")
+    assert postgres_schema.MIGRATIONS[9].checksum.startswith("a2de2ab8bbd04f36")
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -57,7 +59,7 @@ async def test_work_in_an_earlier_store_continues(kind, tmp_path, store_format):
 
 async def test_sqlite_fails_the_loads_and_commits_of_a_running_older_process(tmp_path, store_format):
     store = await earlier_store("sqlite", tmp_path, store_format)
-    column = {3: "clock_peak_ms", 4: "clock_latest_ms"}[store_format]
+    column = {3: "clock_peak_ms", 4: "clock_latest_ms", 5: "clock_highest_ms"}[store_format]
     statements = f"SELECT {column} FROM state", f"UPDATE state SET {column} = 1"  # noqa: S608 - literals
     with closing(apsw.Connection(store.path)) as older:
         for statement in statements:
@@ -74,7 +76,7 @@ async def test_postgres_fails_an_older_commit_that_waits_for_the_upgrade_and_all
     tmp_path, store_format
 ):
     store = await earlier_store("postgres", tmp_path, store_format)
-    function = {3: "apply_changes", 4: "commit_records"}[store_format]
+    function = {3: "apply_changes", 4: "commit_records", 5: "apply_records"}[store_format]
     commit = f"""SELECT {function}('{{"lock_timeout_ms": 20000}}', '')"""
     holder, older = await connect(store), await connect(store)
     await older.execute(commit)
@@ -120,7 +122,7 @@ async def test_valkey_fails_the_commits_of_a_running_older_process_in_every_shar
             [[layout, commits]] = await client.read(
                 shard.slot, ("HMGET", shard.tag + VALKEY_STATES[store_format][0], "layout", "commits")
             )
-            assert (layout, commits.isdigit()) == (b"8", False)
+            assert (layout, commits.isdigit()) == (b"9", False)
 
 
 @pytest.mark.server
@@ -129,10 +131,10 @@ async def test_a_new_valkey_store_shows_an_older_process_a_layout_that_it_refuse
         home = Shards(bed.store.settings.prefix, 1).home
         assert await bed.store._client.read(
             home.slot, ("HGET", home.tag + VALKEY_STATES[store_format][0], "layout")
-        ) == [b"8"]
+        ) == [b"9"]
 
 
-@pytest.mark.parametrize("calls", [4, 5, 9, 10, 20])
+@pytest.mark.parametrize("calls", [5, 6, 11, 12, 24])
 @pytest.mark.server
 async def test_an_interrupted_upgrade_of_a_cluster_is_resumed(calls, tmp_path, store_format, monkeypatch):
     url, invoke, made = url_of("cluster", tmp_path), Client.invoke, []
@@ -213,8 +215,9 @@ async def test_a_valkey_user_without_access_to_the_data_is_told_that_migrate_lef
 @pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("has_crashed", [False, True])
-async def test_an_upgrade_of_postgres_hides_no_crash_recovery(tmp_path, has_crashed):
-    store = await earlier_store("postgres", tmp_path, 4)
+@pytest.mark.parametrize("store_format", [4, 5])
+async def test_an_upgrade_of_postgres_hides_no_crash_recovery(tmp_path, store_format, has_crashed):
+    store = await earlier_store("postgres", tmp_path, store_format)
     if has_crashed:
         postgres.server().run(f"TRUNCATE {store.settings.schema}.reservation")
     async with Bed(store) as bed:
@@ -225,13 +228,14 @@ async def test_an_upgrade_of_postgres_hides_no_crash_recovery(tmp_path, has_cras
 @pytest.mark.server
 @pytest.mark.parametrize("upgrade", [False, True])
 @pytest.mark.parametrize("lost", [0, 2])
-async def test_an_upgrade_of_valkey_hides_no_lost_shard(tmp_path, lost, upgrade):
+@pytest.mark.parametrize("store_format", [4, 5])
+async def test_an_upgrade_of_valkey_hides_no_lost_shard(tmp_path, store_format, lost, upgrade):
     server, prefix = valkey.server(), valkey.prefix_of(tmp_path)
     url = server.url(prefix=prefix, shards=4)
     async with Bed(store_for(url)) as bed:
         execution_id = await bed.create(execution_id=bed.new_execution_id(1))
-    await lower(url, 4)
-    assert server.ask("DEL", Shards(prefix, 4).all[lost].tag + "state_4") == b":1"
+    await lower(url, store_format)
+    assert server.ask("DEL", Shards(prefix, 4).all[lost].tag + VALKEY_STATES[store_format][0]) == b":1"
     for _ in range(2):
         with pytest.raises(errors.StoreCorrupt, match=f"lacks shard {lost}") as refusal:
             await store_for(url, upgrade=upgrade).open()

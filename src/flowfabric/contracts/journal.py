@@ -31,7 +31,7 @@ from flowfabric.contracts.limits import (
 from flowfabric.contracts.signals import ResumeSignal
 from flowfabric.contracts.words import Word
 
-JOURNAL_FORMAT: Final = 5
+JOURNAL_FORMAT: Final = 6
 """The format of the journals that this release begins. Compare a journal's format with a fixed one only."""
 FORMAT_3: Final = 3
 """The journal format that introduced the current branch names, start times of steps, and named arguments."""
@@ -39,6 +39,8 @@ FORMAT_4: Final = 4
 """The journal format that introduced the escaping of users' names that look like the engine's."""
 FORMAT_5: Final = 5
 """The journal format in which a retry matches a failed attempt's records by their values."""
+FORMAT_6: Final = 6
+"""The journal format that introduced shielded steps."""
 DRIFTED_CALLS_MAX: Final = 100
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]

@@ -9,6 +9,7 @@ from msgspec import Meta
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.ids import Amount, ExecutionId, OptionalName
 from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.journal import FORMAT_5
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 
 
@@ -23,6 +24,8 @@ class NextRound(Value):
     """The version of the handler that has encoded the input."""
     ended_children: Amount = 0
     """The result of ``RequireEndedChildrenArgs``, or 0."""
+    journal_format: Annotated[int, Meta(ge=FORMAT_5)] = FORMAT_5
+    """The latest journal format that the worker reads. The round's journal gets no later one."""
 
 
 class RequireEndedChildrenArgs(Command[int]):

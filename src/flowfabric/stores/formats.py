@@ -1,7 +1,7 @@
 """The refusal of a store of an earlier format, when it is opened without its upgrade.
 
 An upgrade locks out the release that wrote the store, so a command that only reads opens a store with
-``upgrade=False``. Formats 3 and 4 have the same records and index rows as format 5, and are then read as they
+``upgrade=False``. Formats 3 to 5 have the same records and index rows as format 6, and are then read as they
 are. Writing to them, and opening formats 1 and 2, are refused.
 """
 
@@ -11,7 +11,7 @@ from typing import Final
 
 from flowfabric import errors
 
-STORE_FORMAT: Final = 5
+STORE_FORMAT: Final = 6
 """The format of the stores that this release writes to."""
 
 

@@ -103,7 +103,7 @@ def store_for(url: str, *, upgrade: bool = True) -> Store:
     Args:
         url: the store's URL.
         upgrade: whether opening a store of an earlier format upgrades it, which cannot be undone. If not, a
-            store of format 3 or 4 can only be read, and earlier ones are refused.
+            store of formats 3 to 5 can only be read, and earlier ones are refused.
 
     Raises:
         InvalidInput: the URL is not a valid store URL, or has an unknown option.

@@ -97,7 +97,7 @@ async def test_a_call_in_a_journal_of_format_3_does_not_get_a_later_turns_record
     caplog.clear()
 
 
-@pytest.mark.parametrize("journal_format", [2, 3, 4, 5])
+@pytest.mark.parametrize("journal_format", [2, 3, 4, 5, 6])
 async def test_a_change_that_leaves_finished_turns_alone_applies_to_later_ones(monkeypatch, journal_format):
     monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", journal_format)
     paid = []

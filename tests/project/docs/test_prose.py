@@ -17,7 +17,7 @@ COMPARISONS = {"coming-from.md", "contracts.md"}
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
 FOR_USERS = [page for page in PAGES if "contributing" not in name_of(page).lower()]
 EARLIER_RELEASES = re.compile(
-    r"(earlier|previous|older|former) (release|version of FlowFabric)|\bformats? [1-5]\b|store format",
+    r"(earlier|previous|older|former) (release|version of FlowFabric)|\bformats? [1-6]\b|store format",
     re.IGNORECASE,
 )
 

@@ -10,7 +10,7 @@ from flowfabric import errors
 from flowfabric.stores.urls import apply_migrations, pending_migrations, store_for
 from flowfabric.stores.valkey import ValkeyStore
 from flowfabric.stores.valkey.library import library
-from flowfabric.stores.valkey.upgrade import FORMAT_4_LIBRARY
+from flowfabric.stores.valkey.upgrade import FORMAT_4_LIBRARY, FORMAT_5_LIBRARY
 from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.stores.formats import lower
@@ -84,17 +84,18 @@ async def test_a_worker_without_the_functions_advises_migrating_as_a_privileged_
         await spare.store(tmp_path, **WORKER).open()
 
 
-async def test_a_worker_reads_an_earlier_format_with_its_functions(spare, tmp_path):
+@pytest.mark.parametrize(("store_format", "earlier"), [(4, FORMAT_4_LIBRARY), (5, FORMAT_5_LIBRARY)])
+async def test_a_worker_reads_an_earlier_format_with_its_functions(spare, tmp_path, store_format, earlier):
     url = spare.url(prefix=prefix_of(tmp_path))
     store = store_for(url)
     await store.open()
     await store.close()
-    await lower(url, 4)
+    await lower(url, store_format)
     spare.ask("FUNCTION", "FLUSH")
     store = ValkeyStore(spare.store(tmp_path, **WORKER).settings, upgrade=False)
     with pytest.raises(errors.StoreUnusable, match="lacks the functions"):
         await store.open()
-    spare.ask("FUNCTION", "LOAD", library().source.replace(library().digest, FORMAT_4_LIBRARY.digest))
+    spare.ask("FUNCTION", "LOAD", library().source.replace(library().digest, earlier.digest))
     await store.open()
     assert await store.index_scopes("eligible", "") == await store.list_owned("run") == []
     assert await store.read_events(await store.last_event()) == []

@@ -415,3 +415,14 @@ async def test_every_round_has_the_same_upstream_results(ff, sim):
     await sim.advance(10)
     await run.member(first).replay(input=2)
     assert await run.member(last).result() == [1, 1]
+
+
+async def test_a_run_of_format_5_has_the_current_format_after_a_restart(ff, sim, monkeypatch):
+    monkeypatch.setattr("flowfabric.core.journal.journal_formats.JOURNAL_FORMAT", 5)
+
+    @ff.handler
+    async def formats(task: Task, seen: list[int]) -> list[int]:
+        found = [*seen, task._runtime.claim.journal_format]
+        return found if seen else await task.restart(found)
+
+    assert await (await ff.submit(formats, [])).result() == [5, 6]

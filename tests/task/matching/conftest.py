@@ -3,7 +3,7 @@ import pytest
 from flowfabric.core.journal import journal_formats
 
 
-@pytest.fixture(params=[False, True], ids=["format 5", "format 4"])
+@pytest.fixture(params=[False, True], ids=["current format", "format 4"])
 def is_format_4(request, monkeypatch):
     """Run a test with new journals, and with those of format 4, which have no rehearsal."""
     if request.param:

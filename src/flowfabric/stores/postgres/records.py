@@ -80,7 +80,7 @@ class Values(list[Any]):
         return f"${len(self)}"
 
 
-_OFFSET_COLUMNS: Final = {3: "clock_skew_ms", 4: "clock_delta_ms", 5: "clock_lead_ms"}
+_OFFSET_COLUMNS: Final = {3: "clock_skew_ms", 4: "clock_delta_ms", 5: "clock_lead_ms", 6: "clock_ahead_ms"}
 """The name of the clock offset's column in each store format."""
 _FIRST_MARKED_FORMAT: Final = 4
 ANY_MEMBER: Final = "\x1e"
@@ -128,7 +128,7 @@ class Statements:
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
-        self.write_commit: Final = f"SELECT * FROM {schema}.apply_records($1::text::jsonb, $2)"
+        self.write_commit: Final = f"SELECT * FROM {schema}.store_records($1::text::jsonb, $2)"
         # The base leaps after a failover or a restore. Restoring only the rows rewrites the database's mark.
         self.read_era: Final = (
             f"SELECT max(version_base + mark.xmin::text::bigint) FROM {schema}.state, "

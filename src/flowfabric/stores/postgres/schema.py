@@ -22,7 +22,7 @@ Tables and functions:
   and the highest version that was removed. Its row is replaced instead of updated. The newest row is then
   always at the top of the index, even while a long transaction such as a dump keeps old rows alive.
 - ``pending_commit`` holds the commits that are not in the log yet; see ``log.sql``.
-- The function ``apply_records`` applies a whole commit in one statement; see ``commits.sql``.
+- The function ``store_records`` applies a whole commit in one statement; see ``commits.sql``.
 
 Text is compared bytewise (``COLLATE "C"``), as in the other stores. Keys are stored with the partition tag at
 the end (see ``stores/keys.py``).
@@ -235,12 +235,20 @@ SELECT '', oid::text, 'infinity', '{}' FROM pg_catalog.pg_database WHERE datname
 ON CONFLICT DO NOTHING;
 """
 
-# The column and the function are renamed again, for the same reasons.
+# Each later format renames the column and the function again, for the same reasons.
 _FORMAT_5: Final = """
 ALTER TABLE {schema}.state RENAME clock_delta_ms TO clock_lead_ms;
 DO $body$ BEGIN
     ALTER FUNCTION {schema}.commit_records RENAME TO apply_records;
 EXCEPTION WHEN undefined_function THEN  -- only stores that were in format 3 or 4 have it
+END $body$;
+"""
+
+_FORMAT_6: Final = """
+ALTER TABLE {schema}.state RENAME clock_lead_ms TO clock_ahead_ms;
+DO $body$ BEGIN
+    ALTER FUNCTION {schema}.apply_records RENAME TO store_records;
+EXCEPTION WHEN undefined_function THEN  -- only stores that were in formats 3 to 5 have it
 END $body$;
 """
 
@@ -304,11 +312,15 @@ MIGRATIONS: Final = (
     Migration(
         10,
         "format 5: records of retries that older programs would misread",
-        _FORMAT_5 + _INLINE_PAYLOADS + _FUNCTIONS,
+        _FORMAT_5 + _INLINE_PAYLOADS,
+        replaced="a2de2ab8bbd04f369e8914663e40592574f0074e5a66987efb3f7b5766ecf2d3",
+    ),
+    Migration(
+        11, "format 6: leases of shielded steps, which older programs would end", _FORMAT_6 + _FUNCTIONS
     ),
 )
 
-_READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, len(MIGRATIONS): STORE_FORMAT}
+_READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, 10: 5, len(MIGRATIONS): STORE_FORMAT}
 """The formats that can be read without an upgrade, by the number of applied migrations."""
 
 # Running processes lock these tables in any order. Waiting for one while holding another could deadlock, so

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A commit is one statement, a call of the function ``apply_records``. It locks the keys that it changes or
+- A commit is one statement, a call of the function ``store_records``. It locks the keys that it changes or
   relies on, including absent keys (see ``locks``), so commits on different records reach the disk together.
 - Because a commit is one statement, a slow, waiting or stopped client never holds a lock.
 - A commit waits only briefly for an application's open transaction, and then raises ``Held``.

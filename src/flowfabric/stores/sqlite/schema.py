@@ -180,6 +180,10 @@ _FORMAT_5: Final = """
 ALTER TABLE state RENAME COLUMN clock_latest_ms TO clock_highest_ms;
 """
 
+_FORMAT_6: Final = """
+ALTER TABLE state RENAME COLUMN clock_highest_ms TO clock_reached_ms;
+"""
+
 MIGRATIONS: Final = (
     Migration(1, "records, indexes, events and frames", _FIRST_TABLES),
     Migration(2, "events by namespace, and a log that is trimmed", _FEEDS),
@@ -189,13 +193,15 @@ MIGRATIONS: Final = (
     Migration(6, "format 3: journals and rollbacks that older programs would get wrong", _FORMAT_3),
     Migration(7, "format 4: journal entries with roles, which older programs would drop", _FORMAT_4),
     Migration(8, "format 5: records of retries that older programs would misread", _FORMAT_5),
+    Migration(9, "format 6: leases of shielded steps, which older programs would end", _FORMAT_6),
 )
 
 FORMAT_3_MIGRATIONS: Final = 6
 """The number of migrations that a file of format 3 has."""
 EARLIER_VIEWS: Final = {
-    6: "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_highest_ms FROM main.state",
-    7: "CREATE TEMP VIEW state AS SELECT *, clock_latest_ms AS clock_highest_ms FROM main.state",
+    6: "CREATE TEMP VIEW state AS SELECT *, clock_peak_ms AS clock_reached_ms FROM main.state",
+    7: "CREATE TEMP VIEW state AS SELECT *, clock_latest_ms AS clock_reached_ms FROM main.state",
+    8: "CREATE TEMP VIEW state AS SELECT *, clock_highest_ms AS clock_reached_ms FROM main.state",
 }
 """The statement that lets one connection read an earlier format as it is, by its number of migrations."""
 

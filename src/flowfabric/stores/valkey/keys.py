@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
 
 SLOTS: Final = 16_384
-STATE: Final = "state_5"
+STATE: Final = "state_6"
 """The name of the key of a shard's state. Each store format has its own; see ``upgrade.py``."""
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"

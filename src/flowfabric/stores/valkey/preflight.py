@@ -22,6 +22,7 @@ from flowfabric.stores.valkey.upgrade import (
     FORMAT_1_LAYOUT,
     FORMAT_4_LAYOUT,
     FORMAT_4_STATE,
+    FORMAT_5_STATE,
     LAYOUT,
     READABLE_LAYOUTS,
     STATES,
@@ -29,7 +30,7 @@ from flowfabric.stores.valkey.upgrade import (
     mark_shards,
     move_state,
     upgrade,
-    use_format_4_library,
+    use_earlier_library,
 )
 from flowfabric.util.addresses import is_loopback
 from flowfabric.util.user_warnings import warn
@@ -208,7 +209,7 @@ async def prepare(
     try:
         await client.load_library()
     except (errors.StoreUnusable, errors.StoreFull):
-        if may_upgrade or stored is None or stored.layout == LAYOUT or not await use_format_4_library(client):
+        if may_upgrade or stored is None or stored.layout == LAYOUT or not await use_earlier_library(client):
             raise
     if stored is None:
         # Write only if the store is new. A server that is out of memory rejects writes, but an existing store
@@ -246,7 +247,7 @@ async def prepare(
 
 async def _require_unused(client: Client, shard_count: int) -> None:
     """Raise ``StoreCorrupt`` if a store looks new only because its home shard is missing."""
-    for state in (STATE, FORMAT_4_STATE):
+    for state in (STATE, FORMAT_5_STATE, FORMAT_4_STATE):
         home, *others = Shards(client.settings.prefix, shard_count, state=state).all
         # Read the layout again, because another process may have created and used the store meanwhile.
         counters = await _read_field(client, others, "commits")

@@ -1,7 +1,7 @@
-"""Upgrade of a Valkey store from storage formats 1 to 4 to format 5. Records are not changed.
+"""Upgrade of a Valkey store from storage formats 1 to 5 to format 6. Records are not changed.
 
 First, each shard's state key is moved, so that an older FlowFabric version that is still running fails before
-it writes. Formats 2 to 4 need nothing more. Format 1 had one event stream per family and one index per kind
+it writes. Formats 2 to 5 need nothing more. Format 1 had one event stream per family and one index per kind
 of timer; these are converted in small atomic steps. The layout number is updated last, so the next process to
 open the store resumes an interrupted upgrade.
 """
@@ -30,7 +30,8 @@ FORMAT_1_LAYOUT: Final = 2
 FORMAT_2_LAYOUT: Final = 5
 FORMAT_3_LAYOUT: Final = 6
 FORMAT_4_LAYOUT: Final = 7
-LAYOUT: Final = 8
+FORMAT_5_LAYOUT: Final = 8
+LAYOUT: Final = 9
 """The current version of the key layout. A store with an unknown layout is rejected."""
 EARLIER_STATES: Final = ("state", "counters")
 """The names that the key of a shard's state had in versions 2 and 3 of the key layout.
@@ -41,9 +42,15 @@ FORMAT_2_STATE: Final = "shard"
 """The name that the key of a shard's state had in versions 4 and 5 of the key layout."""
 FORMAT_3_STATE: Final = "shard_state"
 FORMAT_4_STATE: Final = "state_4"
-STATES: Final = (FORMAT_2_STATE, FORMAT_3_STATE, FORMAT_4_STATE, STATE)
+FORMAT_5_STATE: Final = "state_5"
+STATES: Final = (FORMAT_2_STATE, FORMAT_3_STATE, FORMAT_4_STATE, FORMAT_5_STATE, STATE)
 """The keys through which an upgrade moves a shard's state, in order."""
-READABLE_LAYOUTS: Final = {FORMAT_3_STATE: FORMAT_3_LAYOUT, FORMAT_4_STATE: FORMAT_4_LAYOUT, STATE: LAYOUT}
+READABLE_LAYOUTS: Final = {
+    FORMAT_3_STATE: FORMAT_3_LAYOUT,
+    FORMAT_4_STATE: FORMAT_4_LAYOUT,
+    FORMAT_5_STATE: FORMAT_5_LAYOUT,
+    STATE: LAYOUT,
+}
 """The layouts that can be read without an upgrade, by their state keys."""
 MOVED_AT_ONCE: Final = 500
 FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt", "due_deadline")
@@ -51,21 +58,23 @@ FORMAT_1_TIMERS: Final = ("due_delay", "due_lease", "due_reclaim", "due_attempt"
 log = logging.getLogger("flowfabric.stores")
 FORMAT_4_LIBRARY: Final = Library(digest="2fd8e004ffd4", source="")
 """The library of formats 3 and 4, whose reading functions equal the current ones."""
+FORMAT_5_LIBRARY: Final = Library(digest="347b391d631b", source="")
+"""The library of format 5, of which the same is true."""
 
 
 def later_formats(layout: int) -> list[int]:
     """Return the store formats that a store with this layout has yet to reach.
 
     >>> later_formats(FORMAT_1_LAYOUT), later_formats(FORMAT_4_LAYOUT)
-    ([2, 3, 4, 5], [5])
+    ([2, 3, 4, 5, 6], [5, 6])
     """
-    layouts = {2: FORMAT_2_LAYOUT, 3: FORMAT_3_LAYOUT, 4: FORMAT_4_LAYOUT, 5: LAYOUT}
+    layouts = {2: FORMAT_2_LAYOUT, 3: FORMAT_3_LAYOUT, 4: FORMAT_4_LAYOUT, 5: FORMAT_5_LAYOUT, 6: LAYOUT}
     return [number for number, later in layouts.items() if later > layout]
 
 
 async def move_state(client: Client, shard: Keys) -> None:
     """Move a shard's counters from any older state key to the current key, locking out older versions."""
-    # The counters pass through the keys of formats 3 and 4. A process of those formats that starts meanwhile
+    # The counters pass through the keys of formats 3 to 5. A process of those formats that starts meanwhile
     # would otherwise find no counters, and take the store for a new one.
     format_3_state = shard.tag + FORMAT_3_STATE
     for name in EARLIER_STATES:
@@ -74,10 +83,13 @@ async def move_state(client: Client, shard: Keys) -> None:
         await client.invoke(shard.slot, "retire_state", [shard.tag + newer, shard.tag + older], [LAYOUT])
 
 
-async def use_format_4_library(client: Client) -> bool:
+async def use_earlier_library(client: Client) -> bool:
     """Let a client that cannot load functions read with the earlier ones, and return whether they exist."""
-    client.library = FORMAT_4_LIBRARY
-    return await client.has_library()
+    for earlier in (FORMAT_5_LIBRARY, FORMAT_4_LIBRARY):
+        client.library = earlier
+        if await client.has_library():
+            return True
+    return False
 
 
 async def upgrade(client: Client, shards: Shards, layout: int) -> None:
@@ -91,7 +103,7 @@ async def upgrade(client: Client, shards: Shards, layout: int) -> None:
         for shard in shards.all:
             await _move_rows(client, shard)
         await _move_events(client, shards.home)
-    # The shards of format 4 have brought their marks along. Marking them again would hide a lost one.
+    # From format 4 on, shards bring their marks along. Marking them again would hide a lost one.
     unmarked = shards.all[1:] if layout < FORMAT_4_LAYOUT else []
     await mark_shards(client, [*unmarked, shards.home])
 

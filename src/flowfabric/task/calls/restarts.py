@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec.structs import replace
 
 from flowfabric.codec import require_size
+from flowfabric.contracts.journal import JOURNAL_FORMAT
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.contracts.rounds import NextRound, RequireEndedChildrenArgs
 from flowfabric.errors import InvalidInput
@@ -86,6 +87,7 @@ def _with_input(runtime: Runtime, value: Any) -> NextRound:
         input_name=input_name_of(value),
         input_binding=handler.parameters.binding,
         version=handler.version or 1,
+        journal_format=JOURNAL_FORMAT,
     )
 
 

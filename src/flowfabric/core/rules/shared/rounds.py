@@ -49,7 +49,7 @@ def begin_round(work: Work, execution: Execution, returned: CompleteExecutionArg
     forget_journal(execution)
     execution.restart_count += 1
     execution.journal_generation += 1
-    execution.journal_format = JOURNAL_FORMAT
+    execution.journal_format = min(following.journal_format, JOURNAL_FORMAT)
     execution.set_version(following.version)
     set_input(work, execution, following.input_payload, following.payload_encoding, following.input_name)
     execution.input_binding, execution.trusted_revision = following.input_binding, 0
