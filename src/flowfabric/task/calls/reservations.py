@@ -50,6 +50,9 @@ Amounts = dict[str, int]
 NAME: Final = "usage (reservation)"
 """The journal name of a ``task.reserve`` block."""
 
+ANSWER_S: Final = 0.25
+"""How long a cancelled call may still wait for a reservation's answer once the lease or the drain is over."""
+
 _RESERVATION_IDS: Final = uuid.UUID("3c1f6f0e-7a52-4d0b-9d5e-8a4b2c7e91f3")
 
 
@@ -398,6 +401,7 @@ class ReserveBlock:
             BudgetExceeded: a budget or one of the execution's own limits refused the reservation.
         """
         runtime, tried = self._runtime, self._accounts[:0]
+        sending: asyncio.Task[Any] | None = None
         with runtime.run.in_step(current_caller()):
             try:
                 for budget_id in self._accounts:
@@ -416,14 +420,17 @@ class ReserveBlock:
                         block_id=self.block_id,
                         enclosing_block_ids=tuple(one for one in open_block_ids() if one != self.block_id),
                     )
-                    if isinstance(refused := await runtime.leased.execute(command), OverLimit):
+                    sending = asyncio.create_task(runtime.leased.execute(command), name="flowfabric reserve")
+                    # The `gather` keeps asyncio from logging a refusal that follows a cancellation.
+                    await asyncio.shield(asyncio.gather(sending, return_exceptions=True))
+                    if isinstance(refused := sending.result(), OverLimit):
                         break
                 else:
                     self.reservation_id = reservation_id
                     return None
             except BaseException:
-                with suppress(errors.FlowFabricError):
-                    await self._settle(reservation_id, {}, tried)
+                if sending is not None:
+                    await asyncio.shield(self._release_after(sending, reservation_id, tried))
                 raise
             await self._settle(reservation_id, {}, tried[:-1])
         if refused.on_hard_limit is OnHardLimit.CANCEL and budget_id in runtime.budget_ids:
@@ -436,6 +443,22 @@ class ReserveBlock:
         return HeadroomWait(
             budget_id=budget_id, dimension=refused.dimension, amount=amount, held=refused.held
         )
+
+    async def _release_after(
+        self, sending: asyncio.Task[Any], reservation_id: str, accounts: list[str | None]
+    ) -> None:
+        """Release a reservation once its latest command has an answer, or the lease or the drain has ended.
+
+        A release that overtook the command would find nothing, and the reservation would be charged in full.
+        """
+        lease = self._runtime.leased.lease
+        while not sending.done():
+            await asyncio.wait([sending], timeout=ANSWER_S)
+            if not lease.is_open or lease.phase is Phase.HANDING_OVER or lease.may_have_expired():
+                break
+        sending.cancel()
+        with suppress(errors.FlowFabricError):
+            await self._settle(reservation_id, {}, accounts)
 
     def _held_around(self, budget_id: str | None) -> Amounts:
         """Return the amounts that the enclosing ``reserve`` blocks have reserved in a budget.
