@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.codec import require_result_type
 from flowfabric.contracts.check import check
@@ -14,6 +14,7 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.task.calls.step_warnings import warn_of_lost_type
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
@@ -23,6 +24,8 @@ from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutab
 
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
+
+_SCALARS: Final = frozenset({type(None), bool, int, str})
 
 
 def call_of(
@@ -123,6 +126,10 @@ async def run_step(
         )
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)
+        if returns is Any and role is Role.STEP and type(value) not in _SCALARS:
+            decoded = journal.value_of(entry, returns)
+            warn_of_lost_type(journal.shown(journal_key), function.func, value, decoded)
+            return decoded
         del value  # It may be large, and the caller gets a decoded copy.
         return journal.value_of(entry, returns)
 

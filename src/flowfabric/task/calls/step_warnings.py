@@ -1,0 +1,52 @@
+"""The warnings about a step's result and options."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.codec.roundtrip import is_equal
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+log = logging.getLogger("flowfabric.worker")
+
+
+def warn_of_lost_type(step: str, function: Callable[..., Any], returned: Any, decoded: Any) -> None:
+    """Warn if a step without a return type gives the handler another value than its function returned."""
+    if (change := _first_change(returned, decoded)) is None:
+        return
+    # A step's name may contain its item, so the function identifies the place, unless it only runs another.
+    code = getattr(function, "__code__", None)
+    is_runner = str(getattr(function, "__module__", "")).startswith("asyncio.")
+    place = step if code is None or is_runner else f"{code.co_filename}:{code.co_firstlineno}"
+    warn(
+        log,
+        Code.STEP_TYPE_LOST,
+        f"the step {step} has no return type, so {change}",
+        "Pass a function with a return annotation, which a lambda cannot have",
+        place=f"{place} {change}",
+    )
+
+
+def _first_change(returned: Any, decoded: Any) -> str | None:
+    """Describe the first part that decoding has changed, other than from a tuple to a list."""
+    pairs = [("value", returned, decoded)]
+    while pairs:
+        part, before, after = pairs.pop()
+        if is_equal(before, after):
+            continue
+        is_sequence = isinstance(before, (list, tuple)) and isinstance(after, list)
+        if is_sequence and len(before) == len(after):
+            pairs += [("value", *pair) for pair in zip(before, after, strict=True)][::-1]
+        elif isinstance(before, dict) and isinstance(after, dict):
+            for key, value in reversed(before.items()):
+                pairs.append(("value", value, after[key]) if key in after else ("key", key, ""))
+        else:
+            return (
+                f"a {part} of the class {type(before).__name__} reaches the handler as {type(after).__name__}"
+            )
+    return None

@@ -1,0 +1,67 @@
+"""The warnings about a step's result and options."""
+
+import asyncio
+import math
+from collections import Counter
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from http import HTTPStatus
+
+import pytest
+
+from flowfabric import SyncTask, Task
+
+
+@dataclass
+class Seat:
+    row: int = 7
+
+
+@pytest.mark.parametrize(
+    ("value", "change"),
+    [
+        (Decimal(40), "value of the class Decimal reaches the handler as str"),
+        ({"days": (1, date(2027, 1, 4))}, "value of the class date reaches the handler as str"),
+        ([Seat()], "value of the class Seat reaches the handler as dict"),
+        ({7: "seat"}, "key of the class int reaches the handler as str"),
+        ({7}, "value of the class set reaches the handler as list"),
+    ],
+)
+async def test_a_step_that_loses_a_class_is_named_once(ff, sim, value, change):
+    @ff.handler
+    async def bill(task: Task) -> None:
+        for item in range(2):
+            await task.step(f"price {item}", lambda: value)
+
+    await (await ff.submit(bill)).result()
+    [warning] = sim.warnings
+    assert warning.code == "step_type_lost"
+    assert f"'price 0' has no return type, so a {change}" in warning.message
+
+
+async def test_the_steps_of_a_sync_handler_and_of_a_map_are_checked(ff, sim):
+    @ff.handler
+    def bill(task: SyncTask) -> None:
+        task.step("price", lambda: Decimal(1))
+        task.map(lambda row: Seat(row + 1), [1, 2])
+
+    await (await ff.submit(bill)).result()
+    assert [one.code for one in sim.warnings] == ["step_type_lost"] * 2
+
+
+async def test_equal_typed_and_discarded_results_cause_no_warning(ff, sim):
+    def price() -> Decimal:
+        return Decimal(40)
+
+    @ff.handler
+    async def bill(task: Task) -> None:
+        for value in (None, math.pi, "a", b"a", (1, (2,)), {"a": [(1, 2)]}, Counter("aa"), HTTPStatus.OK):
+            await task.step("plain", lambda one: one, value)
+        await task.step("typed", price)
+        await task.step("in a thread", asyncio.to_thread, price)
+        await task.on_end("refund", lambda: Decimal(40))
+        await task.wait_for_approval(of=["ann"], notify=lambda _: Seat(), timeout=1)
+
+    assert (await (await ff.submit(bill)).wait()).completed_at
+    assert sim.warnings == []
