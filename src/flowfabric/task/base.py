@@ -34,6 +34,7 @@ class TaskBase(TaskParameter):
     """
 
     _options = NO_OPTIONS
+    _has_unused_options = False
 
     def __init__(
         self, leased: LeasedEngine, claim: ClaimedWork, journal: Sequence[JournalEntry] = (), **parts: Any
@@ -128,4 +129,5 @@ def runtime_of(task: TaskBase) -> Runtime:
 
 def step_options_of(task: TaskBase) -> StepOptions:
     """Return the options with which a task runs its steps."""
+    task._has_unused_options = False  # noqa: SLF001 - the caller runs steps with them
     return task._options  # noqa: SLF001 - the underscore hides it from handlers

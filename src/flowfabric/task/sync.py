@@ -96,6 +96,7 @@ class SyncTask(Claimed):
 
         A sync function runs in the handler's thread.
         """
+        self._task._has_unused_options = False  # noqa: SLF001 - the two tasks are one to their users
         runtime, call = self._runtime, call_of("step", name, function, args, kwargs)
         return runtime.call_from_thread(
             lambda thread: run_step(
@@ -439,6 +440,7 @@ class SyncTask(Claimed):
         By default, a function is called in up to 64 threads at a time. Pass ``concurrency`` to change that
         limit.
         """
+        self._task._has_unused_options = False  # noqa: SLF001
         # Consume the items in the calling thread, since they may come from a thread-bound database cursor.
         items = in_order(items, "items")
         if concurrency is None and not is_handler(function_or_handler):

@@ -10,7 +10,7 @@ import copy
 import functools
 from collections.abc import Awaitable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, ParamSpec, TypeVar, Unpack, cast, overload
 
 from flowfabric.client.approvals import Approval, ApprovalRequest, Decision
 from flowfabric.client.links import make_link
@@ -49,10 +49,11 @@ from flowfabric.task.calls.approvals import ApprovalWait, call_approval
 from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.restarts import Result
+from flowfabric.task.calls.step_warnings import check_child_options, warn_of_ignored_options
 from flowfabric.task.calls.steps import call_of, run_step
 from flowfabric.task.calls.waitpoints import DEFAULT_EXPIRY, create_waitpoint
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
-from flowfabric.task.journal.step_options import step_options
+from flowfabric.task.journal.step_options import NO_OPTIONS, step_options
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import Reservation
 from flowfabric.util.arguments import refusal, require_one_input
@@ -82,6 +83,9 @@ T3 = TypeVar("T3")
 T4 = TypeVar("T4")
 T5 = TypeVar("T5")
 In = TypeVar("In")
+
+_FOR_GROUPS: Final = "Give them to the steps in its branches"
+_FOR_WAITS: Final = "Call it on the task itself, with its own timeout="
 
 
 class Task(Claimed):
@@ -132,6 +136,7 @@ class Task(Claimed):
             Exception: any exception that the function raises. If the handler catches it and continues,
                 re-runs raise it again without calling the function.
         """
+        self._has_unused_options = False
         call = call_of("step", name, function, args, kwargs)
         return self._step(
             self._runtime.journal.next_key(name, fingerprint=fingerprint_of_step, arguments=call), call
@@ -187,7 +192,13 @@ class Task(Claimed):
             retry_on=retry_on,
             give_up_on=give_up_on,
         )
+        task._has_unused_options = task._options != NO_OPTIONS  # noqa: SLF001
         return task
+
+    def _check_options(self, method: str, remedy: str) -> None:
+        """Warn of ignored options, unless this copy also serves steps, and so stands for the whole task."""
+        if self._has_unused_options:
+            warn_of_ignored_options(f"task.{method}", remedy)
 
     async def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
@@ -350,6 +361,7 @@ class Task(Claimed):
                 Otherwise the first failure is raised, after the other branches' running steps have had up to
                 30 seconds to finish.
         """
+        self._check_options("gather", _FOR_GROUPS)
         return await groups.gather(self._runtime, branches, return_exceptions=return_exceptions)
 
     @overload
@@ -400,6 +412,7 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: all branches failed.
         """
+        self._check_options("race", _FOR_GROUPS)
         winner: T = (await groups.quorum(self._runtime, "race", 1, branches))[0]
         return winner
 
@@ -409,6 +422,7 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: too many branches failed for ``k`` of them to succeed.
         """
+        self._check_options("quorum", _FOR_GROUPS)
         return await groups.quorum(self._runtime, "quorum", k, groups.in_order(branches, "branches"))
 
     @overload
@@ -538,6 +552,7 @@ class Task(Claimed):
             concurrency: the maximum number of items processed at once. Unlimited by default.
             return_exceptions: whether to return exceptions in place of results, as in ``gather``.
         """
+        self._has_unused_options = False
         return await groups.map_items(
             self._runtime,
             function_or_handler,
@@ -595,6 +610,7 @@ class Task(Claimed):
             PendingWaitpointExpired: ``waitpoint`` has expired, and an earlier wait has timed out for that.
             Unencodable: no payload can be decoded into ``payload_type``.
         """
+        self._check_options("wait_for_signal", _FOR_WAITS)
         require_type(payload_type, f"the payload of {name!r}")
         prompt = prompt_for(name, question, choices) if question or choices or schema else None
         return await signal_waits.wait_for_signal(
@@ -725,6 +741,7 @@ class Task(Claimed):
             duration: seconds or a timedelta, counted from the first time the handler reaches this call.
             name: the name of this sleep in the journal.
         """
+        self._check_options("sleep", "Call it on the task itself")
         await sleeps.sleep(self._runtime, _milliseconds(duration, "duration"), name)
 
     async def suspend(
@@ -752,6 +769,7 @@ class Task(Claimed):
         Returns:
             The signals that met the condition, in order of arrival.
         """
+        self._check_options("suspend", _FOR_WAITS)
         return await signal_waits.suspend(
             self._runtime,
             name,
@@ -999,6 +1017,7 @@ class Task(Claimed):
                 deeply.
         """
         require_one_input(extra)
+        check_child_options("call", self._options)
         return children.call_child(self._runtime, handler, input, options)
 
     @overload
@@ -1070,6 +1089,7 @@ class Task(Claimed):
             The child's ``Run``, which is the same in every re-run. Its ``result()`` waits like ``call``.
         """
         require_one_input(extra)
+        check_child_options("submit", self._options)
         return child_runs.submit_child(self._runtime, handler, input, options, detach=detach)
 
     async def resume_signals(self) -> tuple[ResumeSignal, ...]:

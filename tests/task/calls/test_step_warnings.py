@@ -65,3 +65,34 @@ async def test_equal_typed_and_discarded_results_cause_no_warning(ff, sim):
 
     assert (await (await ff.submit(bill)).wait()).completed_at
     assert sim.warnings == []
+
+
+IGNORING = {
+    "call": lambda task, patient: patient.call("child"),
+    "submit": lambda task, patient: patient.submit("child"),
+    "map": lambda task, patient: patient.map("child", [None]),
+    "gather": lambda task, patient: patient.gather(task.step("a", int)),
+    "race": lambda task, patient: patient.race(task.step("a", int)),
+    "quorum": lambda task, patient: patient.quorum(1, [task.step("a", int)]),
+    "sleep": lambda task, patient: patient.sleep(1),
+    "wait_for_signal": lambda task, patient: patient.wait_for_signal("go"),
+}
+
+
+@pytest.mark.parametrize("has_steps", [False, True])
+async def test_ignored_options_are_reported_unless_a_wait_or_group_shares_them_with_steps(ff, sim, has_steps):
+    @ff.handler
+    async def child() -> None: ...
+
+    @ff.handler
+    async def parent(task: Task) -> None:
+        patient = task.with_options(retries=3)
+        if has_steps:
+            await patient.step("first", int)
+        for call in IGNORING.values():
+            await call(task, patient)
+
+    sim.answers["go"] = None
+    await (await ff.submit(parent)).result()
+    methods = [one.message.split()[0].removeprefix("task.") for one in sim.warnings]
+    assert methods == list(IGNORING)[: 3 if has_steps else None]

@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec.roundtrip import is_equal
+from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -29,6 +30,22 @@ def warn_of_lost_type(step: str, function: Callable[..., Any], returned: Any, de
         f"the step {step} has no return type, so {change}",
         "Pass a function with a return annotation, which a lambda cannot have",
         place=f"{place} {change}",
+    )
+
+
+def check_child_options(method: str, options: StepOptions) -> None:
+    """Warn if children are submitted through a task that has options for steps."""
+    if options is not NO_OPTIONS and options != NO_OPTIONS:
+        warn_of_ignored_options(f"task.{method} of a handler", "Set them on the child's handler instead")
+
+
+def warn_of_ignored_options(method: str, remedy: str) -> None:
+    """Warn that a method of a task from ``with_options`` does not use those options."""
+    warn(
+        log,
+        Code.OPTIONS_IGNORED,
+        f"{method} ignores the options of with_options, which apply only to steps",
+        remedy,
     )
 
 
