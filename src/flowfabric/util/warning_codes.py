@@ -27,6 +27,7 @@ class Code(Enum):
     VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."
 
     # Steps and waits
+    ITEM_REPEATED = "A retry may run a further item of the failed step again, because its values differ."
     OPTIONS_IGNORED = "`with_options` is used for a child, a wait or a group, which ignore it."
     STEP_SKIPPED = "A new call runs although the code has not reached a recorded step."
     STEPS_UNREACHED = "A run completes without having reached some recorded steps."

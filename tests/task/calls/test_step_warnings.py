@@ -86,13 +86,41 @@ async def test_ignored_options_are_reported_unless_a_wait_or_group_shares_them_w
 
     @ff.handler
     async def parent(task: Task) -> None:
-        patient = task.with_options(retries=3)
-        if has_steps:
-            await patient.step("first", int)
         for call in IGNORING.values():
+            patient = task.with_options(retries=3)
+            if has_steps:
+                await patient.step("first", int)
             await call(task, patient)
 
     sim.answers["go"] = None
     await (await ff.submit(parent)).result()
     methods = [one.message.split()[0].removeprefix("task.") for one in sim.warnings]
     assert methods == list(IGNORING)[: 3 if has_steps else None]
+
+
+@pytest.mark.parametrize("name", ["invoice", "invoice {}"])
+@pytest.mark.parametrize(("is_counting", "billed"), [(True, "bcabc"), (False, "bca")])
+async def test_a_retry_that_repeats_further_items_is_reported(ff, sim, name, is_counting, billed):
+    outages, effects = [ConnectionError()], []
+
+    def invoice(customer: str, number: int) -> None:
+        if outages:
+            raise outages.pop()
+        effects.append(customer)
+
+    @ff.handler(retries=1)
+    async def bill(task: Task) -> None:
+        sent, errors = [], []
+        for index, one in enumerate("abc"):
+            try:
+                sent.append(
+                    await task.step(name.format(one), invoice, one, len(sent) if is_counting else index)
+                )
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    await (await ff.submit(bill)).result()
+    assert "".join(effects) == billed
+    assert [one.code for one in sim.warnings].count("item_repeated") == is_counting

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from flowfabric.contracts.journal import ChangedCall
+from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey, Role, split
 from flowfabric.reruns.calls import next_tick
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
@@ -35,6 +37,8 @@ from flowfabric.task.matching.leftovers.log import (
 )
 from flowfabric.task.matching.leftovers.marking import MadeCall, leftovers_among
 from flowfabric.task.stored_errors.placeholders import inspecting
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -149,6 +153,8 @@ class Retries:
             match = match if leftover is None else Match(leftover, is_exact=False)
         if match is None:
             key, has_changed = call.key, self._chooser.may_repeat(call, lines)
+            if has_changed and repetition is Repetition.HARMFUL and not journal.repeats_failures:
+                self._warn_of_repeated_item(call, lines)
         else:
             key = match.leftover.key
             has_changed = call.values[0] != match.leftover.values[0] or UNKNOWN in call.values[0]
@@ -166,6 +172,22 @@ class Retries:
             log.append(choice, event=event if is_reported else None)
             self._store_before_next_call(journal.log_of(request.branch))
         return key
+
+    def _warn_of_repeated_item(self, call: Leftover, lines: list[LineIndex]) -> None:
+        """Warn if a call runs although a further item of the failed call has a result that is still free."""
+        journal = self._journal
+        items = (one for own in lines for one in own.all.members if one.is_item and one.kind == call.kind)
+        if any(one.key in journal.recorded and one.key not in self._log.choices for one in items):
+            warn(
+                logging.getLogger("flowfabric.worker"),
+                Code.ITEM_REPEATED,
+                f"the retry of {journal.claim.execution_id} runs {journal.shown((call.key[0], 0))} with "
+                "other values than the failed attempt, so an item that had succeeded may run again",
+                Rule.RETRIES.advice(
+                    "Give the step retries of its own, or pass no values that depend on earlier items"
+                ),
+                place=str(call.site),
+            )
 
     def _compare_with_failure(self, key: JournalKey, call: Leftover) -> None:
         """Measure a failed call against its repetition, for the further items of its loop.
