@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import warnings
 from datetime import datetime, timedelta
 from itertools import islice
@@ -9,11 +10,14 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 
+from flowfabric.contracts.cron import cron_fields
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.schedules import TIMING_OPTIONS, CatchUp, Overlap, ScheduleTiming
 from flowfabric.core.cron import local_time, times_after
 from flowfabric.errors import InvalidInput
 from flowfabric.util.arguments import instant_ms, milliseconds, refusal, require
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 OverlapName: TypeAlias = Literal["skip", "queue", "cancel", "allow"]
 CatchUpName: TypeAlias = Literal["latest", "none", "all"]
@@ -101,6 +105,15 @@ class Cron(When):
         super().__init__(overlap, catch_up, jitter, cron=" ".join(expression.split()), tz=tz)
         if warning := self.timing.warning:
             warnings.warn(warning, stacklevel=2)
+        *_, day, _, weekday = cron_fields(expression)
+        if not (day.startswith("*") or weekday.startswith("*")):
+            warn(
+                logging.getLogger("flowfabric"),
+                Code.CRON_BOTH_DAYS,
+                f"{expression!r} restricts both the day of the month and the day of the week, so it runs "
+                "whenever either matches",
+                "For a month's first Saturday, write * and SAT#1 in those fields",
+            )
 
 
 class Every(When):

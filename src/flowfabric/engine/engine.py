@@ -11,6 +11,7 @@ import itertools
 import logging
 import random
 import secrets
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -27,6 +28,7 @@ from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims.planner import ClaimPlanner
 from flowfabric.engine.claims.replies import ClaimReplies
 from flowfabric.engine.claims.turns import Turns
+from flowfabric.engine.dropped_times import warn_of_dropped_times
 from flowfabric.engine.event_loop import BaseEngine, OwnerLoop, stop_times
 from flowfabric.engine.notifications.completions import CompletionWaiters
 from flowfabric.engine.notifications.notifier import Notifier
@@ -39,6 +41,7 @@ from flowfabric.engine.operations.submission_lists import execute_in_lock_order,
 from flowfabric.engine.outages import OUTDATED, current_guard
 from flowfabric.engine.queries import Queries
 from flowfabric.engine.tallies import Tallies
+from flowfabric.util.user_warnings import current_log
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -137,6 +140,7 @@ class Engine(Subscribing, BaseEngine):
             self.planner.note_commit,
             self.turns.note_commit,
             self.tallies.count,
+            partial(warn_of_dropped_times, current_log()),
         ]
         """The callbacks that receive every commit of this engine."""
         self.notice_listeners: list[Callable[[Notice], None]] = [self.turns.note_foreign]

@@ -47,6 +47,8 @@ class Code(Enum):
     STOP_TOO_SLOW = "A cancelled handler has taken longer than its lease to stop."
 
     # Configuration
+    CRON_BOTH_DAYS = "A `Cron` restricts both day fields, and so runs when either matches."
+    SCHEDULE_TIME_DROPPED = "A schedule's `catch_up` has dropped a due time."
     LIMIT_LIFTED = "A submission's `timeout_policy` removes a limit of its handler."
     SETTING_IGNORED = "An option of the app or an environment variable has no effect."
     QUEUE_UNDECLARED = "A Django task is sent to a queue that workers may not serve."
@@ -71,6 +73,7 @@ PER_RUN: Final = frozenset(
         Code.SIGNALS_UNREAD,
         Code.COMPENSATION_IN_DOUBT,
         Code.STOP_TOO_SLOW,
+        Code.SCHEDULE_TIME_DROPPED,
     }
 )
 """The warnings that may call for action on one run or due time, and are therefore logged for each."""
