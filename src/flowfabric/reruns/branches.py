@@ -21,6 +21,7 @@ from abc import abstractmethod
 from collections.abc import Coroutine, Generator
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from flowfabric.reruns.activity import HandlerRun
@@ -30,7 +31,7 @@ from flowfabric.reruns.interrupts import is_interrupt
 from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator, Mapping
     from types import FrameType
 
     from flowfabric.reruns.awaits import Framework
@@ -85,9 +86,13 @@ class Member(CancelScope):
         has_won: whether the journal lists the member as a winner of its race, until the member has returned.
         has_lost: whether the journal shows that the group ended without this member. Such a member runs only
             to repeat its recorded calls.
+        race_size: the number of branches, if the group is a race without a recorded winner.
+        race_failures: the errors of that race's branches so far, by index.
     """
 
     has_won = has_lost = False
+    race_size = 0
+    race_failures: Mapping[int, BaseException] = MappingProxyType({})
 
     def __init__(self, group: str, index: int) -> None:
         super().__init__()

@@ -262,14 +262,22 @@ class SyncTask(Claimed):
         )
 
     @overload
-    def race(self, first: Callable[[], T], /) -> T: ...
-
-    @overload
-    def race(self, first: Callable[[], T1], second: Callable[[], T2], /) -> T1 | T2: ...
+    def race(self, first: Callable[[], T], /, *, fail_fast: bool = False) -> T: ...
 
     @overload
     def race(
-        self, first: Callable[[], T1], second: Callable[[], T2], third: Callable[[], T3], /
+        self, first: Callable[[], T1], second: Callable[[], T2], /, *, fail_fast: bool = False
+    ) -> T1 | T2: ...
+
+    @overload
+    def race(
+        self,
+        first: Callable[[], T1],
+        second: Callable[[], T2],
+        third: Callable[[], T3],
+        /,
+        *,
+        fail_fast: bool = False,
     ) -> T1 | T2 | T3: ...
 
     @overload
@@ -280,6 +288,8 @@ class SyncTask(Claimed):
         third: Callable[[], T3],
         fourth: Callable[[], T4],
         /,
+        *,
+        fail_fast: bool = False,
     ) -> T1 | T2 | T3 | T4: ...
 
     @overload
@@ -291,6 +301,8 @@ class SyncTask(Claimed):
         fourth: Callable[[], T4],
         fifth: Callable[[], T5],
         /,
+        *,
+        fail_fast: bool = False,
     ) -> T1 | T2 | T3 | T4 | T5: ...
 
     @overload
@@ -304,14 +316,15 @@ class SyncTask(Claimed):
         sixth: Callable[[], T],
         /,
         *branches: Callable[[], T],
+        fail_fast: bool = False,
     ) -> T: ...
 
-    def race(self, *branches: Callable[[], T]) -> T:
+    def race(self, *branches: Callable[[], T], fail_fast: bool = False) -> T:
         """Run functions concurrently and return the first successful result; see ``Task.race``.
 
         Threads cannot be cancelled, so a losing branch keeps running until its next step or wait.
         """
-        return self._runtime.block_on(self._task.race(*_in_threads(branches)))
+        return self._runtime.block_on(self._task.race(*_in_threads(branches), fail_fast=fail_fast))
 
     def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
         """Run functions concurrently and return ``k`` successful results; see ``Task.quorum``."""

@@ -365,19 +365,28 @@ class Task(Claimed):
         return await groups.gather(self._runtime, branches, return_exceptions=return_exceptions)
 
     @overload
-    async def race(self, first: Awaitable[T], /) -> T: ...
-
-    @overload
-    async def race(self, first: Awaitable[T1], second: Awaitable[T2], /) -> T1 | T2: ...
+    async def race(self, first: Awaitable[T], /, *, fail_fast: bool = False) -> T: ...
 
     @overload
     async def race(
-        self, first: Awaitable[T1], second: Awaitable[T2], third: Awaitable[T3], /
+        self, first: Awaitable[T1], second: Awaitable[T2], /, *, fail_fast: bool = False
+    ) -> T1 | T2: ...
+
+    @overload
+    async def race(
+        self, first: Awaitable[T1], second: Awaitable[T2], third: Awaitable[T3], /, *, fail_fast: bool = False
     ) -> T1 | T2 | T3: ...
 
     @overload
     async def race(
-        self, first: Awaitable[T1], second: Awaitable[T2], third: Awaitable[T3], fourth: Awaitable[T4], /
+        self,
+        first: Awaitable[T1],
+        second: Awaitable[T2],
+        third: Awaitable[T3],
+        fourth: Awaitable[T4],
+        /,
+        *,
+        fail_fast: bool = False,
     ) -> T1 | T2 | T3 | T4: ...
 
     @overload
@@ -389,6 +398,8 @@ class Task(Claimed):
         fourth: Awaitable[T4],
         fifth: Awaitable[T5],
         /,
+        *,
+        fail_fast: bool = False,
     ) -> T1 | T2 | T3 | T4 | T5: ...
 
     @overload
@@ -402,18 +413,24 @@ class Task(Claimed):
         sixth: Awaitable[T],
         /,
         *branches: Awaitable[T],
+        fail_fast: bool = False,
     ) -> T: ...
 
-    async def race(self, *branches: Awaitable[T]) -> T:
+    async def race(self, *branches: Awaitable[T], fail_fast: bool = False) -> T:
         """Run coroutines concurrently and return the result of the first that succeeds.
 
         The winner is recorded. The losers and their children are cancelled, and their waits are closed.
 
+        Args:
+            branches: the coroutines.
+            fail_fast: whether the first branch that ends decides. If it fails, the others are cancelled, and
+                its error is raised.
+
         Raises:
-            ExceptionGroup: all branches failed.
+            ExceptionGroup: all branches failed, without ``fail_fast``.
         """
         self._check_options("race", _FOR_GROUPS)
-        winner: T = (await groups.quorum(self._runtime, "race", 1, branches))[0]
+        winner: T = (await groups.quorum(self._runtime, "race", 1, branches, fail_fast=fail_fast))[0]
         return winner
 
     async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:

@@ -27,6 +27,7 @@ class Code(Enum):
     VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."
 
     # Steps and waits
+    RACE_HIDES_FAILURE = "A race waits for a signal without a timeout, and its other branches have failed."
     ITEM_REPEATED = "A retry may run a further item of the failed step again, because its values differ."
     OPTIONS_IGNORED = "`with_options` is used for a child, a wait or a group, which ignore it."
     STEP_SKIPPED = "A new call runs although the code has not reached a recorded step."
@@ -73,6 +74,7 @@ PER_RUN: Final = frozenset(
         Code.SIGNALS_UNREAD,
         Code.COMPENSATION_IN_DOUBT,
         Code.STOP_TOO_SLOW,
+        Code.RACE_HIDES_FAILURE,
         Code.SCHEDULE_TIME_DROPPED,
     }
 )

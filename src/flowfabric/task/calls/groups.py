@@ -4,7 +4,7 @@
 - Unlike a step, a group is not skipped in a re-run. All its members run again, and each receives its events
   in the stored order.
 - Once a group's outcome is decided, no member starts a new call. After a failure, running steps are given
-  time to finish.
+  time to finish, except in a race with ``fail_fast``.
 - The winners of a race are recorded, so that no deployment or retry can change them.
 - The children of a failed group are cancelled only if the handler catches the failure and continues, because
   a retry would still need them.
@@ -63,7 +63,9 @@ async def gather(
         _discard(branches)
 
 
-async def quorum(runtime: Runtime, name: str, k: int, branches: Sequence[Awaitable[Any]]) -> list[Any]:
+async def quorum(
+    runtime: Runtime, name: str, k: int, branches: Sequence[Awaitable[Any]], *, fail_fast: bool = False
+) -> list[Any]:
     """Implement ``Task.quorum``. ``Task.race`` is the special case in which ``k`` is 1."""
     try:
         if not branches:
@@ -74,7 +76,7 @@ async def quorum(runtime: Runtime, name: str, k: int, branches: Sequence[Awaitab
             )
         starts = _starts(branches)
         journal_key = runtime.journal.next_key(name, fingerprint=fingerprint_of_branches, arguments=branches)
-        return await Group(runtime, starts, journal_key).first(k)
+        return await Group(runtime, starts, journal_key).first(k, fail_fast=fail_fast)
     finally:
         _discard(branches)
 
@@ -181,7 +183,7 @@ class Group:
         self._failures: dict[int, BaseException] = {}
         self._interrupt: BaseException | None = None
         self._needed = self._tolerated = 0
-        self._is_decided = False
+        self._is_decided = self._fails_fast = False
         self._changed = Join()
 
     async def all(self, *, return_exceptions: bool) -> list[Any]:
@@ -202,14 +204,19 @@ class Group:
         outcomes = self._results | self._failures
         return [outcomes[index] for index in range(count)]
 
-    async def first(self, k: int) -> list[Any]:
+    async def first(self, k: int, *, fail_fast: bool) -> list[Any]:
         """Return the results of the first ``k`` branches that succeed, in the order of the branches."""
         journal, count = self._journal, len(self._starts)
         entry = journal.get(self.journal_key, Role.WINNERS)
         if entry is None:
             await self._raise_stored_failure()
+            for member in self._members if k == 1 else ():
+                member.race_size, member.race_failures = count, self._failures
+            self._fails_fast = fail_fast
             with self._closed_on_failure():
-                await self._run(needed=k, tolerated=count - k)
+                await self._run(needed=k, tolerated=0 if fail_fast else count - k)
+                if fail_fast and self._failures:
+                    raise next(iter(self._failures.values()))
                 if len(self._results) < k:
                     failures = [error for _, error in sorted(self._failures.items())]
                     raise BaseExceptionGroup(
@@ -350,7 +357,8 @@ class Group:
         of a call.
         """
         run = self._runtime.run
-        until = time.monotonic() + (GRACE_S if len(self._failures) > self._tolerated else 0.0)
+        has_grace = len(self._failures) > self._tolerated and not self._fails_fast
+        until = time.monotonic() + (GRACE_S if has_grace else 0.0)
 
         def is_at_work(member: Member) -> bool:
             return bool(member.recording) or (time.monotonic() < until and run.has_busy_steps(within=member))

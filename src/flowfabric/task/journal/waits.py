@@ -44,6 +44,7 @@ from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
 from flowfabric.task.journal.journal import JournalCall, waits_label
+from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -302,6 +303,9 @@ class Waits:
                     return self._end(ended)
             else:
                 await self._delay(waits, min(instants))
+            endless = [one.call.branch for one in waits if one.signals and one.signals.timeout_at is None]
+            if any(branch.cancel_scopes for branch in endless) and not self._timers():
+                warn_of_hidden_failures(self._journal.claim.execution_id, endless)
             resident = self._leased.resident
             self._is_kept = resident is not None and resident.keep(self._confirmed)
             self._leased.lease.suspend()
