@@ -19,6 +19,7 @@ from flowfabric.reruns.awaits import State
 from flowfabric.reruns.calls import engine_code, next_tick
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt, Unwinding
 from flowfabric.reruns.lifetimes.services import OwnTasks
+from flowfabric.reruns.lifetimes.survivors import note_survivor
 
 if TYPE_CHECKING:
     from flowfabric.reruns.branches import Branch, BranchingRun
@@ -101,6 +102,9 @@ async def end_tasks(run: BranchingRun, interrupted_at: int) -> None:
         branches = cast("dict[asyncio.Task[Any], Branch]", run.own_branches())
         own = OwnTasks(run)
         ending = {task: branch for task, branch in branches.items() if branch in own}
+        for task, branch in branches.items():
+            if task not in ending and branch.begun_by is not None and branch.path != branch.begun_by.path:
+                note_survivor(branch.path, task)
         run.forget_starts()
         for task, branch in ending.items():
             branch.is_own = True

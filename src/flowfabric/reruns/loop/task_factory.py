@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.reruns.branches import FRAMEWORK, UNORDERED, Branch, BranchCoroutine, active_branch
 from flowfabric.reruns.calls import ENGINE, current_call, next_tick
 from flowfabric.reruns.lifetimes.services import module_of, note_start
+from flowfabric.reruns.lifetimes.survivors import warn_of_predecessor
 from flowfabric.reruns.loop.future_sets import RANK
 
 if TYPE_CHECKING:
@@ -183,6 +184,7 @@ def _as_branch(
         is_in_order |= parent.caller is not UNORDERED and asyncio.current_task() is None
         if is_in_order:
             path = parent.path_below(_label(function, module, package))
+            warn_of_predecessor(path, function)
     branch = Branch(parent.run, path, None if is_in_order else UNORDERED, parent)
     note_start(branch, named, caller_of_factory, passed)
     return BranchCoroutine(coroutine, branch, is_concurrent=not is_wait_for)

@@ -15,6 +15,8 @@ from flowfabric.util.warning_codes import Code
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from flowfabric.contracts.leases import ClaimedWork
+
 log = logging.getLogger("flowfabric.worker")
 
 
@@ -35,3 +37,14 @@ def warn_of_hidden_failures(execution_id: str, waiting: Iterable[Branch]) -> Non
                 "Signal or cancel the run, and pass fail_fast=True to task.race to get such an error",
                 place=member.group,
             )
+
+
+def warn_of_kept_slot(claim: ClaimedWork, functions: Iterable[str]) -> None:
+    """Warn that tasks outside steps keep a waiting handler on its worker."""
+    warn(
+        log,
+        Code.SLOT_KEPT,
+        f"the handler {claim.execution_kind!r} of {claim.execution_id} is waiting, but keeps its worker "
+        f"slot for tasks that are in no step: {', '.join(sorted(set(functions)))}",
+        "Move that work into a step, or open a client that has its own tasks in a worker-scoped dependency",
+    )

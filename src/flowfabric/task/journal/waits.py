@@ -44,7 +44,7 @@ from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
 from flowfabric.task.journal.journal import JournalCall, waits_label
-from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures
+from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures, warn_of_kept_slot
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -70,6 +70,8 @@ This limit matters when commit notifications arrive constantly, for example whil
 
 PATIENCE_S: Final = 300.0
 """The initial limit on how long a branch that is busy outside steps can delay the handler's suspension."""
+SLOT_KEPT_S: Final = 10.0
+"""How long such a branch may keep the slot before a warning."""
 SLEEP_FACTOR: Final = 10
 """The factor that sets how long a handler sleeps after its suspension has interrupted a busy branch.
 
@@ -172,7 +174,7 @@ class Waits:
             in the journal.
     """
 
-    _is_kept = False
+    _is_kept = _has_kept_slot = False
     _confirmed = 0
     """The number of entries written under the lease that the command which released it has vouched for."""
 
@@ -501,6 +503,11 @@ class Waits:
             return 0.0
         if self._patient_since is None:
             self._patient_since = now
+        if now - self._patient_since >= SLOT_KEPT_S and not (
+            has_strays or run.has_lent or self._has_kept_slot
+        ):
+            self._has_kept_slot = True
+            warn_of_kept_slot(self._journal.claim, busy_branch_names(run))
         patience_s: float = PATIENCE_S * 2 ** self._interruption_count()
         return self._patient_since + patience_s - now
 
