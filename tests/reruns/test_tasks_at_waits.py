@@ -58,3 +58,24 @@ async def test_only_a_task_outside_steps_is_named_for_keeping_the_slot(ff, sim, 
     socket.set_result(None)
     await sim.settle()
     assert [one.code for one in sim.warnings] == ([] if is_in_step else ["slot_kept"])
+
+
+@pytest.mark.parametrize(
+    "wait", [lambda task: task.wait_for_signal("delivered"), lambda task: task.sleep(60)]
+)
+async def test_a_task_that_is_created_just_before_a_wait_runs_before_the_suspension(ff, sim, wait):
+    shipped = []
+
+    @ff.handler
+    async def order(task: Task) -> None:
+        async def ship() -> None:
+            await task.step("ship", shipped.append, "parcel")
+
+        await task.wait_for_signal("paid")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ship())
+            await wait(task)
+
+    await (await ff.submit(order, delay=1)).signal("paid")
+    await sim.advance(2)
+    assert shipped == ["parcel"]

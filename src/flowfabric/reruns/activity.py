@@ -168,6 +168,9 @@ class HandlerRun(ABC):
     run_calls: Any = None
     _lending: asyncio.Task[None] | None = None
 
+    unstarted = 0
+    """The number of branches whose asyncio tasks have been created, and have yet to run."""
+
     def __init__(
         self,
         slot: WorkerSlot,
@@ -270,7 +273,7 @@ class HandlerRun(ABC):
         if self.has_pool_threads:
             await asyncio.sleep(THREADS_S)
         still = 0
-        for _ in range(ITERATIONS_MAX if self._branches else 0):
+        for _ in range(ITERATIONS_MAX if self._branches or self.unstarted else 0):
             moves = self.moves
             await asyncio.sleep(0)
             still = still + 1 if moves == self.moves else 0

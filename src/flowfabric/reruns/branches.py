@@ -322,6 +322,7 @@ class BranchCoroutine(CoroutineWrapper):
         self._task: asyncio.Task[Any] | None = None
         self._gate = gate = branch.gate if current_call.get() is None else None
         self._parent_path = None
+        branch.run.unstarted += 1
         if gate is not None and is_concurrent:
             assert branch.begun_by is not None
             self._parent_path, line = branch.begun_by.path, gate.code.line(branch.path)
@@ -342,6 +343,7 @@ class BranchCoroutine(CoroutineWrapper):
             # This is the first resumption, which runs in the branch's own asyncio task and context.
             self._task = asyncio.current_task()
             assert self._task is not None
+            branch.run.unstarted -= 1
             branch.run.add(self._task, branch)
             if self._gate is not None:
                 self._gate.code.tasks.add(self._task)
