@@ -21,7 +21,7 @@ async def cancel(booking: str) -> None:
 
 @ff.handler
 async def book_trip(task: Task, city: str) -> None:
-    patient = task.with_options(retries=3)
+    patient = task.with_options(retries=3, shield=True)
     for service in ("hotel", "car", "flight"):
         booking = await patient.step(f"book {service}", book, service, city)
         await task.on_rollback(f"cancel {service}", cancel, booking)

@@ -484,6 +484,10 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     """The steps that have been running longest. They replace those of the previous renewal."""
     waited_ms: DurationMs = 0
     """The total time under this lease spent waiting for a pool process. It extends the attempt's timeout."""
+    shielded_steps: Annotated[tuple[Name, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
+    """The journal names of running steps for which a cancellation waits. It then refuses no renewal."""
+    starts_shielded_step: Name | None = None
+    """The journal name of such a step that is about to start. It is refused if the run is ending."""
 
 
 class StopReported(Outcome, tag="Reported"):

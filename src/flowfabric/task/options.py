@@ -17,6 +17,7 @@ class StepKwargs(TypedDict, total=False):
     backoff: Backoff | timedelta | float | None
     timeout: timedelta | float | None
     process: bool
+    shield: bool
     deadline: timedelta | float | None
     retry_on: Iterable[str | type[Exception]]
     give_up_on: Iterable[str | type[Exception]]

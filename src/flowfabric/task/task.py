@@ -157,6 +157,7 @@ class Task(Claimed):
         backoff: Backoff | timedelta | float | None = None,
         timeout: timedelta | float | None = None,
         process: bool = False,
+        shield: bool = False,
         deadline: timedelta | float | None = None,
         retry_on: Iterable[str | type[Exception]] = (),
         give_up_on: Iterable[str | type[Exception]] = (),
@@ -176,6 +177,8 @@ class Task(Claimed):
                 and its late result is discarded.
             process: whether to run the function in the worker's process pool. The process is killed at the
                 timeout. The function must be importable, and its arguments and result must be picklable.
+            shield: whether the run's cancellation or deadline waits for a try that has started, so that the
+                step is recorded and can be undone. It waits for no further try, and for no wait in the step.
             deadline: the time limit of all tries and the waits between them, counted from the first try. It
                 stops a try as ``timeout`` does, and raises ``TimeoutError`` from the last error.
             retry_on: the only exception classes and categories to retry, three times unless ``retries`` is
@@ -188,6 +191,7 @@ class Task(Claimed):
             backoff,
             timeout,
             process=process,
+            shield=shield,
             deadline=deadline,
             retry_on=retry_on,
             give_up_on=give_up_on,

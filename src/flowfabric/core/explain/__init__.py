@@ -16,10 +16,11 @@ from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain.blockers import explain_blocked
 from flowfabric.core.explain.endings import explain_ended
-from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending
+from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
 from flowfabric.core.explain.workers import explain_active, explain_queued
 from flowfabric.core.journal.contract import drift_message, shown_call
+from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.records import execution_of_ticket
 from flowfabric.core.rules.flows.graph import cancels
 from flowfabric.core.rules.replays import replay_cap
@@ -195,6 +196,9 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
             advice = "To continue the rollback, replay the run from where it stopped (--keep-journal)."
     else:
         sentence = f"Rolling back{progress}. The run will then end as {rollback.outcome}. {reason.sentence}"
+        if execution.lease is not None and execution.lease.shielded_steps:
+            names = sorted({repr(shown_parts(name)[1]) for name in execution.lease.shielded_steps})
+            sentence += f" The rollback waits for the shielded step{'s' * (len(names) > 1)} {listing(names)}."
         # An ordinary cancellation does not interrupt a rollback.
         advice = advice.replace(", or cancel the run.", ".").replace(", or cancel it.", ".")
         advice = f"{advice} To end the run without undoing the rest, cancel it with --no-rollback.".lstrip()

@@ -86,6 +86,10 @@ class Lease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, omit_
     """Whether the attempt times out only once the holder reports that, or renews the lease after it."""
     waited_ms: int = 0
     """The time waited for a pool process that has already been added to the attempt's timeout."""
+    is_shielded: bool = False
+    """Whether a shielded step has started under this lease, so that the run ends only after its handler."""
+    shielded_steps: tuple[str, ...] = ()
+    """The journal names of the shielded steps that are known to be running."""
 
 
 class ReleasedLease(msgspec.Struct, rename=SHORT_NAMES, frozen=True, kw_only=True, gc=False):
@@ -240,6 +244,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """After a success, the number of the first child that an ``on_end`` function submits."""
     restart: PendingRestart | None = None
     """Set if the success is that of a round, and another round follows."""
+    needs_rerun: bool = False
+    """Whether the handler is re-run even without a registered compensation, because it may reach one."""
 
 
 class PastAttempt(Record):
@@ -609,6 +615,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The replies and notes of ``awaited_executions`` that wake the execution before their ends do."""
     has_value_waiters: bool = False
     """Whether another execution has ever waited for a reply or a note of this one."""
+    has_shielded: bool = False
+    """Whether a shielded step has started, so that a parent's rollback waits for this execution's end."""
     needs_format_5: bool = False
     """Whether the handler has used a feature that only workers of journal format 5 or later know."""
     restart_count: int = 0
@@ -699,6 +707,11 @@ class Execution(Record, rename=SHORT_NAMES):
     def has_fixed_result(self) -> bool:
         """Whether the handler has returned, and its rollback consists only of ``on_end`` functions."""
         return self.rollback is not None and self.rollback.outcome is TerminalOutcome.SUCCESS
+
+    @property
+    def may_compensate(self) -> bool:
+        """Whether a cancellation may make the execution run compensations of its own."""
+        return self.compensations > 0 or self.has_shielded
 
     @property
     def has_full_rollback(self) -> bool:

@@ -64,7 +64,7 @@ def update_progress(work: Work, args: UpdateProgressArgs) -> UpdateProgressResul
     fence = LeaseFence(
         lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id, writes=args.writes
     )
-    fenced(work, execution, fence)
+    fenced(work, execution, fence, serves_step=True)
     if args.progress_pct is None and args.progress_message is None:
         return ProgressUpdated()
     execution = work.edit(execution)
@@ -92,7 +92,7 @@ def write_tags(work: Work, args: WriteTagsArgs) -> TagsSet:
         InvalidInput: the execution would have too many tags.
     """
     execution = work.execution(args.execution_id)
-    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=True)
     if args.journal_name is not None:
         value = msgspec.json.encode(in_order(args.tags)), "json"
         journal_key = args.journal_name, args.journal_ordinal

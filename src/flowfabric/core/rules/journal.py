@@ -189,6 +189,10 @@ def _count_compensation(work: Work, execution: Execution, entry: JournalRecord) 
 
 def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) -> None:
     """Make the changes that are committed together with a step's new entry."""
+    if execution.has_shielded and (lease := execution.lease) and step.name in lease.shielded_steps:
+        names, edited = list(lease.shielded_steps), work.edit(execution)
+        names.remove(step.name)
+        edited.lease = edited.lease and replace(edited.lease, shielded_steps=tuple(names))
     if step.ends_group or step.given_up or step.unused_signals:
         _end_waits(work, execution, step)
     if step.withdrawn_question is not None:

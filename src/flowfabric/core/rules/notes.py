@@ -39,7 +39,7 @@ def write_notes(work: Work, args: WriteNotesArgs) -> NotesWritten:
         InvalidInput: the patch is not a JSON object, or the notes would become too large.
     """
     execution = work.execution(args.execution_id)
-    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=True)
     if args.journal_name is not None:
         journal_key, value = (args.journal_name, args.journal_ordinal), (args.notes, "json")
         if not journal_once(

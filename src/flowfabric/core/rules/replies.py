@@ -29,7 +29,7 @@ def write_reply(work: Work, args: WriteReplyArgs) -> ReplyWritten:
         ExecutionNotActive, LeaseRevoked, StaleLease: see ``fenced``.
     """
     execution = work.execution(args.execution_id)
-    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=True)
     if args.journal_name is not None:
         journal_key, value = (args.journal_name, args.journal_ordinal), (b"null", "json")
         journal_once(work, execution, journal_key, value, Role.REPLY, follows_state=args.follows_state)

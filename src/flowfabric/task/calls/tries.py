@@ -129,6 +129,10 @@ class Tries:
                 await self._runtime.begin()
             if self._options.deadline_ms is not None:
                 await self._check_deadline(self._options.deadline_ms, function)
+            if self._options.shield and journal.claim.rollback is None:
+                self._try.is_shielded = True
+                await journal.leased.shield(self._journal_key)
+                journal.require_unstopped(self._call.branch)
             gate = Gate(journal.run, self._call.task)
             try:
                 value = await try_once(function, gate)
@@ -136,6 +140,7 @@ class Tries:
                 journal.leased.note_try(self._call.branch.path)
             except BaseException as error:
                 self._try.has_ended = True
+                journal.leased.unshield(self._journal_key)
                 journal.leased.note_try(self._call.branch.path)
                 inner = journal.logs.pop(gate, None)
                 self.has_made_calls |= inner is not None

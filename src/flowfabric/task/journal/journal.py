@@ -318,8 +318,7 @@ class Journal(Entries):
             branch.cancel_scopes
             and any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
         ):
-            if log is not None:
-                log.gate.stop_looking(call.gated)
+            call.stop_looking()
             # Block until this branch is cancelled by the rollback, or by the race or other group that it
             # belongs to.
             await (park(replay, Join()) if replay else Join())
@@ -339,6 +338,9 @@ class Journal(Entries):
         await self.save(log)
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()
+        if (shields := self.leased.lease.shields) and shields.deferred_stop and not shields.cover_caller:
+            call.stop_looking()
+            await shields.until_ended()
         self.require_unstopped(branch)
         self.leased.lease.require_call()
 
@@ -558,6 +560,7 @@ class JournalCall(Call):
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         journal, log = self._journal, self.log
         is_gated = log is not None and self._outer is None
+        journal.leased.unshield(self._journal_key)
         # Reset `current_call` before the outcome is delivered. Event loop callbacks then count as handler
         # code again, so that the `Gate` can detect a cancellation that is about to arrive.
         try:  # noqa: SIM105 - every call passes here, and `suppress` builds an object
@@ -593,6 +596,11 @@ class JournalCall(Call):
             self._report_failure()
         if log is not None and is_gated and self.is_journalled and error is None:
             log.returned += 1
+
+    def stop_looking(self) -> None:
+        """Let the gate deliver other events, because this call is about to block."""
+        if self.log is not None:
+            self.log.gate.stop_looking(self.gated)
 
     def is_misfit(self) -> bool:
         """Return whether the run will be held back when this new call begins."""

@@ -27,6 +27,7 @@ class StepOptions:
     backoff: Backoff = DEFAULT_BACKOFF
     timeout_ms: int | None = None
     process: bool = False
+    shield: bool = False
     states_retries: bool = False
     """Whether ``retries`` was given, so that it replaces a compensation's default even if it is 0."""
     deadline_ms: int | None = None
@@ -48,6 +49,7 @@ def step_options(
     timeout: timedelta | float | None,
     *,
     process: bool,
+    shield: bool = False,
     deadline: timedelta | float | None,
     retry_on: Iterable[str | type[Exception]],
     give_up_on: Iterable[str | type[Exception]],
@@ -67,11 +69,13 @@ def step_options(
         backoff = FixedBackoff(delay_ms=arguments.milliseconds(backoff, "backoff") or 0)
     timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
     arguments.require(process, bool, "process", "True or False")
+    arguments.require(shield, bool, "shield", "True or False")
     return StepOptions(
         retries=RETRIES_DEFAULT if retries is None and retry_on else retries or 0,
         backoff=backoff,
         timeout_ms=timeout_ms,
         process=process,
+        shield=shield,
         states_retries=retries is not None,
         deadline_ms=arguments.milliseconds(deadline, "deadline", may_be_zero=False),
         retry_on=retry_on,

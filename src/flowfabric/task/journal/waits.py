@@ -196,6 +196,8 @@ class Waits:
         if not wait.needs_store:
             wait.mark_pending()
         self._start_attending()
+        if self._leased.lease.shields:
+            self._leased.lease.shields.uncover_caller()
         try:
             outcome = await wait.over
         finally:
@@ -205,6 +207,9 @@ class Waits:
             wait.call.is_waiting = False
         if self._run.has_lent:
             await self._run.keep_slot()
+        for one in current_tries():
+            if one.is_shielded and not (one.has_ended or any(one in other.tries for other in self._waits)):
+                await self._leased.shield(one.journal_key)
         return outcome
 
     def resume(self) -> None:

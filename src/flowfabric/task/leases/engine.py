@@ -19,14 +19,18 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable, require_decoded
+from flowfabric.contracts.branches import SuspendBranchesArgs
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.engine.operations.registry import unwrap
 from flowfabric.engine.outages import is_outage, may_pass
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.task.leases.lease import Lease, Phase, Stop
 from flowfabric.task.leases.logs import LogBuffer
+from flowfabric.task.leases.shields import Shields
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -129,12 +133,33 @@ class LeasedEngine:
                     f"it reads the children or inputs of {missing_id}, which has been deleted. Cancel it "
                     "(without a rollback, if that is held back too), and submit the work again"
                 )
+            shields = self.lease.shields
+            if shields and self.lease.phase is not Phase.RELEASING and "awaits_rollback" in error.details:
+                self.lease.note_stop(Stop.ROLLBACK)
+                if not isinstance(command, SuspendBranchesArgs):  # That one is sent for all branches.
+                    shields.uncover_caller()
+                await shields.until_ended()
             self.lease.refuse_command(error)
             raise LeaseLostInterrupt(str(error)) from error
         finally:
             if write is not None:
                 writes.end(write, outcome)
         return outcome
+
+    async def shield(self, journal_key: JournalKey) -> None:
+        """Make a cancellation wait for a step's try, or raise if the run is ending already."""
+        lease = self.lease
+        if lease.shields is None:
+            lease.shields, lease.has_compensations = Shields(), True
+        if not lease.shields.cover_caller:
+            await self.execute(replace(lease.renewal(), starts_shielded_step=journal_key[0]))
+        lease.require_call()
+        lease.shields.add(journal_key)
+
+    def unshield(self, journal_key: JournalKey | None) -> None:
+        """Let a cancellation go on, because a try has failed or is recorded."""
+        if self.lease.shields is not None and journal_key is not None:
+            self.lease.shields.remove(journal_key)
 
     async def encode(self, data: bytes, encoding: str | None) -> tuple[bytes, str | None]:
         """Apply the app's codecs to a value. A failure is retried, because the work is done already.

@@ -35,6 +35,7 @@ import time
 from contextlib import asynccontextmanager
 from contextvars import Context
 from enum import Enum, StrEnum, auto
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from flowfabric.reruns.branches import Try
     from flowfabric.task.leases.logs import LogBuffer
     from flowfabric.task.leases.pool_wait import PoolWait
+    from flowfabric.task.leases.shields import Shields
 
 LEASE_HOLDER: Final = "lease_holder"
 """The ``source`` of the commands that a worker sends under a lease."""
@@ -148,6 +150,7 @@ class Lease:
         has_lost_writes: whether the store has refused the lease because a failover has lost one of them.
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
+        shields: the running shielded steps, or None before the first one.
     """
 
     phase = Phase.HELD
@@ -162,6 +165,7 @@ class Lease:
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
+    shields: Shields | None = None
     _reported_steps: tuple[Try, ...] = ()
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:
@@ -288,6 +292,8 @@ class Lease:
 
     def stop(self, reason: Stop) -> None:
         """Record a reason to stop, and cancel the handler unless an earlier stop has done so."""
+        if reason is Stop.EXECUTION_DEADLINE and self.shields:
+            return  # The store's own timer ends the run, as a cancellation would.
         self.note_stop(reason)
         if self.task is not None and not self.cancellations:
             if self.phase is not Phase.SUSPENDED:
@@ -298,6 +304,9 @@ class Lease:
     def note_stop(self, reason: Stop) -> None:
         """Record a reason to stop without cancelling the handler, which learns of it from its next call."""
         if _RANKS[reason] <= _RANKS[self.stop_reason]:
+            return
+        if reason is Stop.ROLLBACK and self.shields:
+            self.shields.deferred_stop = partial(self.note_stop, reason)
             return
         self.stop_reason, self.interrupted_at = reason, self.interrupted_at or next_tick()
         self.was_cancelled |= reason in (Stop.CANCELLED, Stop.ROLLBACK)
@@ -315,6 +324,8 @@ class Lease:
         """Stop the handler, because the store has refused to renew the lease."""
         if self.phase is Phase.RELEASING:
             return  # The handler's own release may be the cause. If not, the release is refused too.
+        if self.shields and "awaits_rollback" in refusal.details:
+            return  # The renewal was sent before the shielded step started.
         self.has_lost_writes |= "has_lost_writes" in refusal.details
         outcome = refusal.details.get("terminal_outcome")
         is_attempt_over = (
@@ -375,6 +386,7 @@ class Lease:
             fence=self.claim.fence,
             lease_ttl_ms=self.claim.lease_ttl_ms,
             alone=self.alone,
+            shielded_steps=() if self.shields is None else self.shields.names,
             waited_ms=0 if self.pool_wait is None else self.pool_wait.sent_ms,
             running_steps=tuple(
                 StepInProgress(

@@ -26,11 +26,12 @@ from flowfabric.contracts.leases import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.states import LifecyclePhase
-from flowfabric.contracts.steps import RunningStep
+from flowfabric.contracts.steps import RUNNING_STEPS_MAX, RunningStep
 from flowfabric.core.commands import EndReclaimGraceArgs, ExpireLeaseArgs, Settled
 from flowfabric.core.journal.roles import shown_parts
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
+from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
@@ -52,9 +53,18 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
         ExecutionNotFound, FenceRequired, ExecutionNotActive, LeaseRevoked, StaleLease: checked in this order.
     """
     execution = work.execution(args.execution_id)
-    fenced(work, execution, args.fence, attempt_index=args.attempt_index)
+    is_shielding = bool(args.shielded_steps) and args.starts_shielded_step is None
+    fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=is_shielding)
     execution = work.edit(execution)
     lease = extend_lease(work, execution, args.lease_ttl_ms, alone=args.alone)
+    if args.starts_shielded_step is not None:
+        names = (*lease.shielded_steps, args.starts_shielded_step)[-RUNNING_STEPS_MAX:]
+        execution.lease = lease = replace(lease, is_shielded=True, shielded_steps=names)
+        if not execution.has_shielded:
+            execution.has_shielded = True
+            report_compensations(work, execution)
+    elif lease.is_shielded:
+        execution.lease = lease = replace(lease, shielded_steps=args.shielded_steps)
     attempt = execution.attempt
     if args.waited_ms > lease.waited_ms and attempt is not None and attempt.timeout_at is not None:
         timeout_at = min(attempt.timeout_at + args.waited_ms - lease.waited_ms, SAFE_INTEGER_MAX)

@@ -1,6 +1,6 @@
 """Tracking which children have compensations, so that their parent's rollback can wait for them.
 
-A child is tracked from its first compensation until it ends, and while any of its own children is tracked.
+A child is tracked from the time when it may compensate until it ends, and while one of its children is.
 The parent's record is written only when this status changes, so children without compensations cost nothing.
 """
 
@@ -18,12 +18,10 @@ if TYPE_CHECKING:
 
 def report_compensations(work: Work, child: Execution) -> None:
     """Update the ``CompensatingChildren`` records of a child's ancestors. This is idempotent."""
-    if not (child.compensations or child.next_child or child.replay_count or child.restart_count):
+    if not (child.may_compensate or child.next_child or child.replay_count or child.restart_count):
         return
     while (link := child.parent) is not None and link.depth:
-        counts = (child.compensations > 0 and not is_terminal(child)) or has_compensating_children(
-            work, child
-        )
+        counts = (child.may_compensate and not is_terminal(child)) or has_compensating_children(work, child)
         number = link.group + link.position
         record = work.read(CompensatingChildren, link.execution_id)
         if counts == (record is not None and record.has(number)):

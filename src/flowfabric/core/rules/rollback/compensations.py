@@ -6,6 +6,7 @@ Invariants:
   runnable. The outcome takes effect when a worker completes the rollback.
 - No compensation runs while the handler may still be running. The worker keeps its lease until it has stopped
   the handler or the lease expires; until then it may only record steps that have finished.
+- A lease under which a shielded step has started counts like a compensation, which may follow that step.
 - Descendants roll back first. Until they have, the execution is blocked, even if it has no compensations.
 - A rollback has no deadline, and neither a budget nor a cancelled flow prevents it from being claimed.
 """
@@ -92,12 +93,14 @@ def roll_back_first(
             restart = replace(rollback.restart, outcome=outcome, failure_reason=reason)
             execution.rollback = replace(rollback, restart=restart)
         return True
-    if not (execution.compensations or has_compensating_children(work, execution)):
+    is_shielded = not by_holder and execution.lease is not None and execution.lease.is_shielded
+    if not (execution.compensations or is_shielded or has_compensating_children(work, execution)):
         return False
-    defer_end(work, execution, outcome, reason, category)
+    rollback = defer_end(work, execution, outcome, reason, category)
+    execution.rollback = replace(rollback, needs_rerun=is_shielded)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
     is_lost = not by_holder and has_lost_lease(work, execution)
-    if by_holder or is_lost or execution.lease is None or not execution.compensations:
+    if by_holder or is_lost or execution.lease is None or not (execution.compensations or is_shielded):
         make_claimable(work, execution, is_lost=is_lost)
     return True
 
@@ -187,14 +190,11 @@ def continue_after_children(work: Work, parent: Execution) -> None:
     if CHILDREN_FIRST not in parent.blockers:
         return
     parent = work.edit(parent)
-    if parent.compensations:
+    if parent.compensations or (parent.rollback is not None and parent.rollback.needs_rerun):
         remove_blocker(parent, CHILDREN_FIRST.kind)
         mark_transition(work, parent)
     else:
         finish_rollback(work, parent)
-        # None of the parent's own steps were undone. Discard the rollback, so that a replay may keep the
-        # journal.
-        parent.rollback = None
 
 
 def finish_rollback(work: Work, execution: Execution) -> None:
@@ -209,6 +209,8 @@ def finish_rollback(work: Work, execution: Execution) -> None:
         failure_reason=rollback.failure_reason,
         failure_category=rollback.failure_category,
     )
+    if execution.has_full_rollback and not execution.compensations:
+        execution.rollback = None  # None of its own steps were undone, so a replay may keep the journal.
 
 
 def fail_without_retry(

@@ -166,7 +166,11 @@ def is_leased(execution: Execution, fence: LeaseFence) -> bool:
         return False
     current = lease.lease_id, lease.epoch, attempt.attempt_id
     is_current = (fence.lease_id, fence.lease_epoch, fence.attempt_id) == current
-    return is_current and lease.state is not LeaseState.REVOKED and not is_stopping(execution)
+    return (
+        is_current
+        and lease.state is not LeaseState.REVOKED
+        and (lease.is_shielded or not is_stopping(execution))
+    )
 
 
 def is_stopping(execution: Execution) -> bool:
@@ -196,12 +200,15 @@ def fenced(
     fence: LeaseFence | None,
     source: str = "",
     attempt_index: int | None = None,
+    *,
+    serves_step: bool = False,
 ) -> tuple[Lease, Attempt]:
     """Check a command's fence, and return the current lease and attempt.
 
     A lease that was marked as expired, but not reclaimed, is restored. A command without a fence is accepted
     only if its ``source`` is an operator override. ``attempt_index`` is checked even then, so that an
-    override cannot affect a later attempt.
+    override cannot affect a later attempt. A command that ``serves_step`` is accepted while a rollback waits
+    for a shielded step.
 
     Raises:
         FenceRequired: there is neither a fence nor an operator override.
@@ -210,7 +217,7 @@ def fenced(
     if fence is None and source != OPERATOR_OVERRIDE:
         raise errors.FenceRequired(execution_id=execution.execution_id)
     lease, attempt = check_lease(work, execution, fence)
-    if is_stopping(execution):
+    if is_stopping(execution) and not (serves_step and lease.is_shielded):
         raise errors.LeaseRevoked(execution_id=execution.execution_id, awaits_rollback=True)
     if attempt_index not in (None, attempt.attempt_index):
         raise errors.StaleLease(

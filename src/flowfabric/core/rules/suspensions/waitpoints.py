@@ -221,7 +221,7 @@ def create_pending_waitpoint(work: Work, args: CreatePendingWaitpointArgs) -> Cr
     fence = LeaseFence(
         lease_id=args.lease_id, lease_epoch=args.lease_epoch, attempt_id=args.attempt_id, writes=args.writes
     )
-    lease, attempt = fenced(work, execution, fence)
+    lease, attempt = fenced(work, execution, fence, serves_step=True)
     if attempt.attempt_index != args.attempt_index:
         raise errors.StaleLease(execution_id=args.execution_id, current_epoch=lease.epoch)
     published_id = journalled_waitpoint(work, execution, args)

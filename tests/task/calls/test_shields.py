@@ -1,0 +1,185 @@
+"""A cancellation or the run's deadline waits for a shielded step."""
+
+import asyncio
+
+import pytest
+
+from flowfabric import SyncTask, Task
+from flowfabric.contracts.explaining import ExplainExecutionArgs
+from tests.support.polling import until
+from tests.support.simulations import everywhere
+
+
+class Airline:
+    """It books at once, and answers for the seat "slow" only when told to."""
+
+    def __init__(self):
+        self.log, self.asked, self.answer = [], asyncio.Event(), asyncio.Event()
+
+    async def reserve(self, seat, then=None) -> str:
+        self.log.append(f"+{seat}")
+        if seat == "slow":
+            self.asked.set()
+            await self.answer.wait()
+        if then is not None:
+            await then()
+        return seat
+
+    async def book(self, task, seat, then=None, **options):
+        made = await task.with_options(shield=True, **options).step(seat, self.reserve, seat, then)
+        await task.on_rollback(f"free {seat}", self.log.append, f"-{made}")
+
+    async def cancel(self, run, meanwhile=lambda: asyncio.sleep(0)):
+        await self.asked.wait()
+        await run.cancel()
+        await meanwhile()
+        self.answer.set()
+        await run.wait()
+        assert await run.state() == "cancelled"
+        return " ".join(self.log)
+
+
+@pytest.fixture
+def airline():
+    return Airline()
+
+
+@everywhere
+async def test_a_cancellation_waits_for_the_first_step_and_undoes_it(ff, sim, airline):
+    @ff.handler(strict=True)
+    async def trip(task: Task) -> None:
+        await airline.book(task, "slow")
+        await airline.book(task, "never")
+
+    async def explain():
+        explained = await sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+        assert "waits for the shielded step 'slow'" in explained.sentence
+
+    run = await ff.submit(trip)
+    assert await airline.cancel(run, explain) == "+slow -slow"
+    assert sim.warnings == []
+
+
+@everywhere
+async def test_a_child_rolls_back_before_its_parent(ff, sim, airline):
+    @ff.handler
+    def leg(task: SyncTask) -> None:
+        task.with_options(shield=True).step("slow", airline.reserve, "slow")
+        task.on_rollback("free", airline.log.append, "-slow")
+        task.wait_for_signal("paid")
+
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await airline.book(task, "a")
+        await task.call(leg)
+
+    assert await airline.cancel(await ff.submit(trip), lambda: asyncio.sleep(0.03)) == "+a +slow -slow -a"
+
+
+CALLS = {
+    "step": lambda task: task.step("other", int),
+    "shielded step": lambda task: task.with_options(shield=True).step("other", int),
+    "note": lambda task: task.note(half=True),
+    "tags": lambda task: task.set_tags({"shop.half": "yes"}),
+    "progress": lambda task: task.progress(50),
+    "emit": lambda task: task.emit("half"),
+    "usage": lambda task: task.report_usage(tokens=1),
+}
+WAITS = {
+    "sleep": lambda task: task.sleep(600),
+    "signal": lambda task: task.wait_for_signal("never"),
+    "approval": lambda task: task.wait_for_approval(),
+    "child": lambda task: task.call("unknown"),
+}
+
+
+@pytest.mark.parametrize("name", CALLS | WAITS)
+async def test_the_step_may_make_calls_but_its_waits_are_not_waited_for(ff, sim, airline, name):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        async def twice():
+            for _ in range(2):
+                await (CALLS | WAITS)[name](task)
+
+        await airline.book(task, "slow", twice)
+
+    assert await airline.cancel(await ff.submit(trip)) == ("+slow -slow" if name in CALLS else "+slow")
+
+
+@pytest.mark.parametrize("name", ["step", "shielded step", *WAITS])
+async def test_a_sibling_that_meets_the_cancellation_does_not_interrupt_the_step(ff, sim, airline, name):
+    cancelled = asyncio.Event()
+
+    @ff.handler(strict=True)
+    async def trip(task: Task) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(airline.book(task, "slow"))
+            await cancelled.wait()
+            await (CALLS | WAITS)[name](task)
+            await task.step("never", airline.log.append, "never")
+
+    async def let_sibling_go_on():
+        cancelled.set()
+        await asyncio.sleep(0.03)
+
+    assert await airline.cancel(await ff.submit(trip), let_sibling_go_on) == "+slow -slow"
+
+
+async def test_no_further_try_starts(ff, sim, airline):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await airline.book(task, "slow", lambda: 1 / 0, retries=5, backoff=0)
+
+    assert await airline.cancel(await ff.submit(trip)) == "+slow"
+
+
+async def test_the_shield_is_back_after_a_wait_in_the_step(ff, sim, airline):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        async def confirm():
+            await task.wait_for_signal("go")
+            await airline.reserve("slow")
+            await task.step("first", int)
+            await task.step("second", int)
+
+        await airline.book(task, "a", confirm)
+
+    run = await ff.submit(trip)
+    await run.signal("go")
+    assert (await airline.cancel(run)).endswith("+slow -a")
+
+
+async def test_a_cancellation_without_rollback_does_not_wait(ff, sim, airline):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await airline.book(task, "slow")
+
+    run = await ff.submit(trip)
+    await airline.asked.wait()
+    await run.cancel(rollback=False)
+    assert await run.state() == "cancelled"
+
+
+async def test_a_replay_keeps_the_journal_if_nothing_was_undone(ff, sim, airline):
+    @ff.handler
+    async def trip(task: Task) -> str:
+        return await task.with_options(shield=True).step("slow", airline.reserve, "slow")
+
+    await airline.cancel(run := await ff.submit(trip))
+    await run.replay(keep_journal=True)
+    assert (await run.result(), airline.log) == ("slow", ["+slow"])
+
+
+@pytest.mark.realtime
+async def test_the_deadline_waits_for_longer_than_a_lease(ff, airline):
+    @ff.handler(deadline=1)
+    async def trip(task: Task) -> None:
+        await airline.book(task, "slow")
+
+    async with ff, ff.worker(lease_ttl_ms=1_500):
+        run = await ff.submit(trip)
+        await until(lambda: airline.log)
+        await asyncio.sleep(3)
+        airline.answer.set()
+        await run.wait()
+        assert (await run.state(), airline.log) == ("expired", ["+slow", "-slow"])
