@@ -44,6 +44,7 @@ class Code(Enum):
     COOKIE_NOT_RECORDED = "A response to `http_client` has set a cookie, which a re-run lacks."
 
     # Endings
+    STEP_AFTER_END = "A step has succeeded after its run had ended, so it is neither recorded nor undone."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
@@ -76,6 +77,7 @@ PER_RUN: Final = frozenset(
         Code.SIGNALS_UNREAD,
         Code.COMPENSATION_IN_DOUBT,
         Code.STOP_TOO_SLOW,
+        Code.STEP_AFTER_END,
         Code.RACE_HIDES_FAILURE,
         Code.SCHEDULE_TIME_DROPPED,
     }

@@ -1,6 +1,7 @@
 """A cancellation or the run's deadline waits for a shielded step."""
 
 import asyncio
+import threading
 
 import pytest
 
@@ -183,3 +184,46 @@ async def test_the_deadline_waits_for_longer_than_a_lease(ff, airline):
         airline.answer.set()
         await run.wait()
         assert (await run.state(), airline.log) == ("expired", ["+slow", "-slow"])
+
+
+async def test_a_step_without_a_shield_that_succeeds_too_late_is_named(ff, sim, airline):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await task.step("book", airline.reserve, "slow")
+
+    await airline.cancel(await ff.submit(trip))
+    [warning] = await until(lambda: sim.warnings)
+    assert (warning.code, "'book'" in warning.message, "shield" in warning.message) == (
+        "step_after_end",
+        True,
+        True,
+    )
+
+
+@pytest.mark.parametrize("handler", ["blocking", "to_thread", "with_timeout"])
+async def test_so_is_one_whose_thread_outlasts_the_handler(ff, sim, caplog, handler):
+    asked, answer = threading.Event(), threading.Event()
+
+    def book() -> None:
+        asked.set()
+        answer.wait(30)
+
+    @ff.handler
+    def blocking(task: SyncTask) -> None:
+        task.step("book", book)
+
+    @ff.handler
+    async def to_thread(task: Task) -> None:
+        await task.step("book", asyncio.to_thread, book)
+
+    @ff.handler
+    async def with_timeout(task: Task) -> None:
+        await task.with_options(timeout=600).step("book", book)
+
+    run = await ff.submit(handler)
+    await until(asked.is_set)
+    await run.cancel()
+    await until(lambda: "is stopped" in caplog.text)
+    await asyncio.sleep(0.01)
+    answer.set()
+    assert [one.code for one in await until(lambda: sim.warnings, timeout_s=10)] == ["step_after_end"]

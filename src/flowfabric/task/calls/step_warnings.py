@@ -33,6 +33,16 @@ def warn_of_lost_type(step: str, function: Callable[..., Any], returned: Any, de
     )
 
 
+def warn_of_late_success(step: str) -> None:
+    """Warn of a step whose effect no rollback will know of. ``step`` names it and its run."""
+    warn(
+        log,
+        Code.STEP_AFTER_END,
+        f"{step} has succeeded after the run had ended, so it is neither recorded nor undone",
+        "If it has an effect, undo that by hand, and give the step shield=True",
+    )
+
+
 def check_child_options(method: str, options: StepOptions) -> None:
     """Warn if children are submitted through a task that has options for steps."""
     if options is not NO_OPTIONS and options != NO_OPTIONS:

@@ -14,7 +14,8 @@ from flowfabric.contracts.journal import (
     RecordStepArgs,
 )
 from flowfabric.core.journal.roles import JournalKey, Role
-from flowfabric.task.calls.step_warnings import warn_of_lost_type
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
+from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
@@ -109,21 +110,26 @@ async def run_step(
             # The function mutated its arguments. A re-run skips the function and may see other argument
             # values, so no fingerprint is stored.
             fingerprint = 0
-        entry = await journal.record_result(
-            journal_key,
-            role,
-            None if is_compensation else value,
-            returns,
-            is_finished_work=invoke is not None or not call.is_cancel_requested,
-            took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
-            compensation=CompensationState.DONE if is_compensation else None,
-            fingerprint=fingerprint,
-            basis=fingerprint and basis,
-            doubtful_compensation=journal.compensations.doubtful.get(journal_key, "")
-            if is_compensation and journal.claim.journal_format >= FORMAT_5
-            else "",
-            given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
-        )
+        try:
+            entry = await journal.record_result(
+                journal_key,
+                role,
+                None if is_compensation else value,
+                returns,
+                is_finished_work=invoke is not None or not call.is_cancel_requested,
+                took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
+                compensation=CompensationState.DONE if is_compensation else None,
+                fingerprint=fingerprint,
+                basis=fingerprint and basis,
+                doubtful_compensation=journal.compensations.doubtful.get(journal_key, "")
+                if is_compensation and journal.claim.journal_format >= FORMAT_5
+                else "",
+                given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
+            )
+        except LeaseLostInterrupt:
+            if journal.leased.lease.has_run_ended and role is Role.STEP and runtime.next_round is None:
+                warn_of_late_success(tries.describe())
+            raise
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)
         if returns is Any and role is Role.STEP and type(value) not in _SCALARS:

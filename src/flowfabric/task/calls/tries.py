@@ -39,6 +39,7 @@ from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.children import cancel_children_of
+from flowfabric.task.calls.step_warnings import warn_of_late_success
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import is_out_of_budget, leaves
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -315,7 +316,16 @@ class Tries:
                     "Use process=True or `async def` to stop it in time",
                 )
 
-    async def _call_function(self, function: Callable[[], Any], gate: Gate, invoke: Invoke | None) -> Any:
+    def _report_if_abandoned(self, function: Callable[[], Any]) -> Any:
+        """Call a sync function in its thread, and warn if it succeeds although its run has ended."""
+        own, value = self._try, function()
+        if own.has_ended and self._journal.leased.lease.has_run_ended and not inspect.isawaitable(value):
+            warn_of_late_success(self.describe())
+        return value
+
+    async def _call_function(
+        self, function: functools.partial[Any], gate: Gate, invoke: Invoke | None
+    ) -> Any:
         """Call the step's function in a new branch, with its own ``Gate`` to order the calls inside the step.
 
         The journal names of the calls that the function makes are prefixed with the step's path.
@@ -324,8 +334,13 @@ class Tries:
         branch.gate, branch.is_in_step = gate, True
         branch.cancel_scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
+        if invoke is not None:
+            function = functools.partial(self._report_if_abandoned, function)
+        elif function.func is asyncio.to_thread and function.args:
+            inner = functools.partial(function.args[0], *function.args[1:], **function.keywords)
+            function = functools.partial(asyncio.to_thread, self._report_if_abandoned, inner)
         if invoke is not None and self._journal.tracing is not None:
-            function = self._journal.tracing.for_thread(function)
+            function = functools.partial(self._journal.tracing.for_thread(function))
         has_failed = True
         try:
             value = function() if invoke is None else await invoke(function)

@@ -125,6 +125,7 @@ class Lease:
         stop_reason: why the handler was stopped, or None.
         was_cancelled: whether that reason has ever been ``CANCELLED`` or ``ROLLBACK``. It becomes ``LOST``
             once a worker has claimed the rollback.
+        has_run_ended: whether the execution is known to be cancelled or expired, or to await its rollback.
         hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
         if_waived: what an ordinary app would do instead, if only strictness holds the execution back.
         interrupted_at: the value of ``next_tick`` when the handler was first stopped or lost its lease, or 0.
@@ -161,7 +162,7 @@ class Lease:
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
-    is_rehearsal = precedes_retry = was_cancelled = False
+    is_rehearsal = precedes_retry = was_cancelled = has_run_ended = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
@@ -310,6 +311,7 @@ class Lease:
             return
         self.stop_reason, self.interrupted_at = reason, self.interrupted_at or next_tick()
         self.was_cancelled |= reason in (Stop.CANCELLED, Stop.ROLLBACK)
+        self.has_run_ended |= reason in (Stop.EXECUTION_DEADLINE, Stop.ROLLBACK)
         if reason is Stop.LOST:
             self._close(Phase.LOST)
         elif reason is Stop.HAND_OVER and self.phase in _OPEN:
@@ -317,7 +319,7 @@ class Lease:
 
     def refuse_command(self, refusal: errors.FlowFabricError) -> None:
         """Record that the store has refused a command because of its lease."""
-        self.has_lost_writes |= "has_lost_writes" in refusal.details
+        self._note_refusal(refusal)
         self.note_stop(Stop.LOST)
 
     def refuse_renewal(self, refusal: errors.FlowFabricError) -> None:
@@ -326,7 +328,7 @@ class Lease:
             return  # The handler's own release may be the cause. If not, the release is refused too.
         if self.shields and "awaits_rollback" in refusal.details:
             return  # The renewal was sent before the shielded step started.
-        self.has_lost_writes |= "has_lost_writes" in refusal.details
+        self._note_refusal(refusal)
         outcome = refusal.details.get("terminal_outcome")
         is_attempt_over = (
             outcome in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
@@ -340,6 +342,12 @@ class Lease:
             self.task.get_loop().call_later(UNWIND_S, self._stop_unwinding, reason, context=Context())
         else:
             self.stop(reason)
+
+    def _note_refusal(self, refusal: errors.FlowFabricError) -> None:
+        details = refusal.details
+        self.has_lost_writes |= "has_lost_writes" in details
+        has_outcome = details.get("terminal_outcome") in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
+        self.has_run_ended |= has_outcome or "awaits_rollback" in details
 
     def _stop_unwinding(self, reason: Stop) -> None:
         if self.task is not None:
