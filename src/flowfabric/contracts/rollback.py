@@ -43,6 +43,8 @@ class RollbackInfo(Value):
     """
     is_trusted: bool = False
     """Whether a replay with ``trust_journal`` has allowed the doubtful compensations to run."""
+    restarts: bool = False
+    """Whether the success is that of a round, and another round follows."""
 
 
 class RollbackCause(Value):

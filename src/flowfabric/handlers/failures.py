@@ -48,9 +48,11 @@ class Ending:
         reason: why it failed or was cancelled, or an empty string.
         category: the failure's category, such as ``timeout``, or an empty string.
         step: the name of the step that failed, or an empty string.
+        restarts: whether only a round ends, because of ``task.restart``. The state is then ``completed``.
     """
 
     state: Literal["completed", "failed", "expired", "cancelled", "skipped"]
     reason: str = ""
     category: str = ""
     step: str = ""
+    restarts: bool = False

@@ -228,7 +228,9 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
     assert claim.rollback is not None
     runtime.leased.lease.require_write()
     state: Any = PUBLIC_OF_OUTCOME[claim.rollback.outcome].value
-    runtime.ending = Ending(state=state, **asdict(claim.rollback_cause or RollbackCause()))
+    runtime.ending = Ending(
+        state=state, restarts=claim.rollback.restarts, **asdict(claim.rollback_cause or RollbackCause())
+    )
     if claim.has_fixed_result:
         compensations.keep_on_end()
     unreached = sorted(compensations.unreached | compensations.inherited)

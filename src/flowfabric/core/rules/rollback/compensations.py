@@ -246,7 +246,13 @@ def rollback_info(execution: Execution) -> RollbackInfo | None:
     if rollback is None or execution.outcome is TerminalOutcome.SUCCESS:
         return None
     total = execution.on_end_count if execution.has_fixed_result else execution.compensations
-    return project(RollbackInfo, rollback, total=total, is_shared=execution.first_original_id is not None)
+    return project(
+        RollbackInfo,
+        rollback,
+        total=total,
+        is_shared=execution.first_original_id is not None,
+        restarts=rollback.restart is not None,
+    )
 
 
 def rollback_cause(execution: Execution, rollback: Rollback) -> RollbackCause:
