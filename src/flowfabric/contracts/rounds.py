@@ -20,6 +20,8 @@ class NextRound(Value):
     payload_encoding: OptionalName | None = None
     input_name: OptionalName = ""
     input_binding: InputBinding | None = None
+    expects_compensation: bool = False
+    """Whether the round that ends has registered a compensation before its first step or wait."""
     version: Annotated[int, Meta(ge=1)] = 1
     """The version of the handler that has encoded the input."""
     ended_children: Amount = 0

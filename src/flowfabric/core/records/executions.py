@@ -615,6 +615,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The replies and notes of ``awaited_executions`` that wake the execution before their ends do."""
     has_value_waiters: bool = False
     """Whether another execution has ever waited for a reply or a note of this one."""
+    expects_compensation: bool = False
+    """Whether the last round began with a compensation, and this one has yet to record a step or to wait."""
     has_shielded: bool = False
     """Whether a shielded step has started, so that a parent's rollback waits for this execution's end."""
     needs_format_5: bool = False
@@ -711,7 +713,7 @@ class Execution(Record, rename=SHORT_NAMES):
     @property
     def may_compensate(self) -> bool:
         """Whether a cancellation may make the execution run compensations of its own."""
-        return self.compensations > 0 or self.has_shielded
+        return self.compensations > 0 or self.has_shielded or self.expects_compensation
 
     @property
     def has_full_rollback(self) -> bool:

@@ -218,6 +218,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
     else:
         reset_lost_leases(execution)
+        execution.expects_compensation = False
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id

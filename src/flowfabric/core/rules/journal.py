@@ -154,6 +154,8 @@ def _record(
             work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if step is not None:
             _apply_step_effects(work, execution, step)
+        if execution.expects_compensation and role in (Role.STEP, Role.SLEEP, Role.TRY):
+            work.edit(execution).expects_compensation = False
         if execution.has_unchecked_input and execution.rollback is None:
             work.edit(execution).has_unchecked_input = False
         if execution.lost_leases and entry.process is None:

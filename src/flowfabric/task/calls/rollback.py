@@ -7,6 +7,7 @@ branches are blocked, the handler is cancelled and the compensations run as step
 Under changed code, a branch passes over a new note or usage report while a call is unreached that was
 recorded after the entry that led to the note. If the last such call is not reached even so, nothing shows
 that the run ever got past the note, and the unstored compensations found since are dropped.
+A round that has not begun passes over all of them, up to its first step or wait.
 A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
@@ -105,6 +106,7 @@ async def on_rollback(
     journal = runtime.journal
     compensations = journal.compensations
     journal_key = journal.next_key(f"{method} {name}", fingerprint=fingerprint_of_step, arguments=call)
+    compensations.opening.update(() if compensations.is_past_opening else [journal_key])
     is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
     digest = bound_digest(call, runtime.sources) if is_digested else b""
     async with journal.addable(journal_key, is_report=True) as journal_call:
@@ -347,11 +349,12 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
             until = time.monotonic() + REPLAY_S
             while time.monotonic() < until:
                 # A function may use variables that the handler has set just before it returned.
-                has_all = running.done() if has_returned else not compensations.has_unreached
+                is_opening = not (compensations.registered or compensations.is_past_opening)
+                has_all = running.done() if has_returned or is_opening else not compensations.has_unreached
                 goes_on = await _is_at_work(runtime, at_locks=not has_all)
                 if compensations.passable and not is_same_code():
                     goes_on |= await _is_at_work(runtime, at_locks=False) or _pass_added_calls(
-                        runtime, must_return=has_returned and not running.done()
+                        runtime, must_return=(has_returned or is_opening) and not running.done()
                     )
                 if not goes_on:
                     break

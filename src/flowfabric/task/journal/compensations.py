@@ -37,6 +37,8 @@ class Compensations:
     Attributes:
         registered: the journal keys of the compensations that any run has registered.
         on_end: the keys of those, and of the unstored ones, that also run after success.
+        opening: the keys of those that this run has reached before its first step or wait.
+        is_past_opening: whether this run has called a step or a wait.
         count: the number of the latest registration.
         inherited: the keys registered before a correction of the input, until this run has compared them.
         found: the registered compensations that this run has reached.
@@ -62,7 +64,7 @@ class Compensations:
     position: JournalEntry | None = None
     passing_to: JournalEntry | None = None
     unstored_before_passing: dict[JournalKey, Compensation]
-    is_caught_up = False
+    is_caught_up = is_past_opening = False
 
     def __init__(self, journal: Sequence[JournalEntry], claim: ClaimedWork) -> None:
         is_rollback = claim.rollback is not None
@@ -73,6 +75,7 @@ class Compensations:
         }
         self.count = len(self.registered)
         self.on_end = {(entry.name, entry.ordinal) for entry in journal if entry.is_on_end}
+        self.opening: set[JournalKey] = set()
         self.inherited: set[JournalKey] = set()
         if claim.input_revision and claim.journal_format >= FORMAT_4 and not claim.trusts_journal:
             older = (entry for entry in journal if entry.input_revision != claim.input_revision)

@@ -519,6 +519,7 @@ class JournalCall(Call):
         self._journal_key = journal_key
         self.may_spend = not is_optional
         self.position = journal.compensations.position
+        journal.compensations.is_past_opening |= not is_optional
 
     @property
     def gated(self) -> JournalCall:

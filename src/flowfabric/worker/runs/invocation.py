@@ -355,7 +355,10 @@ class Invocation:
                 data, encoding = await leased.encode(data, encoding)
             if type(value) is NextRound:
                 require_size(data, PAYLOAD_BYTES_MAX, "the input")
-                following = replace(value, input_payload=data, payload_encoding=encoding)
+                is_expected = self.runtime is not None and bool(self.runtime.journal.compensations.opening)
+                following = replace(
+                    value, input_payload=data, payload_encoding=encoding, expects_compensation=is_expected
+                )
                 data = encoding = None
             else:
                 require_size(data, RESULT_BYTES_MAX, "the result")

@@ -7,6 +7,7 @@ Invariants:
 - No compensation runs while the handler may still be running. The worker keeps its lease until it has stopped
   the handler or the lease expires; until then it may only record steps that have finished.
 - A lease under which a shielded step has started counts like a compensation, which may follow that step.
+- So does the start of a round, if the previous round began with a compensation.
 - Descendants roll back first. Until they have, the execution is blocked, even if it has no compensations.
 - A rollback has no deadline, and neither a budget nor a cancelled flow prevents it from being claimed.
 """
@@ -94,10 +95,11 @@ def roll_back_first(
             execution.rollback = replace(rollback, restart=restart)
         return True
     is_shielded = not by_holder and execution.lease is not None and execution.lease.is_shielded
-    if not (execution.compensations or is_shielded or has_compensating_children(work, execution)):
+    needs_rerun = is_shielded or (execution.expects_compensation and not by_holder)
+    if not (execution.compensations or needs_rerun or has_compensating_children(work, execution)):
         return False
     rollback = defer_end(work, execution, outcome, reason, category)
-    execution.rollback = replace(rollback, needs_rerun=is_shielded)
+    execution.rollback = replace(rollback, needs_rerun=needs_rerun)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
     is_lost = not by_holder and has_lost_lease(work, execution)
     if by_holder or is_lost or execution.lease is None or not (execution.compensations or is_shielded):

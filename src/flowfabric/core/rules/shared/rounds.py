@@ -47,6 +47,7 @@ def begin_round(work: Work, execution: Execution, returned: CompleteExecutionArg
     execution.retained_executions = ()
 
     forget_journal(execution)
+    execution.expects_compensation = following.expects_compensation
     execution.restart_count += 1
     execution.journal_generation += 1
     execution.journal_format = min(following.journal_format, JOURNAL_FORMAT)

@@ -505,6 +505,7 @@ def suspend_attempt(
 ) -> None:
     """Release the lease and suspend the execution until a signal, an operator or a timeout resumes it."""
     release_lease(work, execution, "suspend")
+    execution.expects_compensation = False
     execution.has_unchecked_input &= execution.rollback is not None
     reset_lost_leases(execution)
     interrupt_attempt(work, execution, suspension_id)
@@ -696,7 +697,7 @@ def forget_journal(execution: Execution) -> None:
     """Reset the fields that describe a journal which a replay or a restart discards."""
     execution.compensations = execution.on_end_count = execution.child_count = execution.drift_count = 0
     execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
-    execution.has_shielded = False
+    execution.has_shielded = execution.expects_compensation = False
     execution.rollback = execution.first_drift = None
     execution.published_waitpoint_ids = ()
 
