@@ -254,6 +254,10 @@ class RecordStepArgs(Command[RecordStepResult]):
     """The name to report in an event of this name, if a compensation has run after a cut task group."""
     is_on_end: bool = False
     """See ``JournalEntry.is_on_end``."""
+    is_repeatable: bool = False
+    """Whether the compensation that has run is an ``on_end`` function from before the first step or wait."""
+    received_signals: Amount = 0
+    """With a compensation that has run, the number of signals that the journal's waits have received."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

@@ -45,6 +45,8 @@ class RollbackInfo(Value):
     """Whether a replay with ``trust_journal`` has allowed the doubtful compensations to run."""
     restarts: bool = False
     """Whether the success is that of a round, and another round follows."""
+    earlier_ends: Amount = 0
+    """How often the journal was replayed after its ``on_end`` functions. It is their entries' ordinal."""
 
 
 class RollbackCause(Value):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flowfabric import Task
+from flowfabric import Task, errors
 from tests.support.simulations import everywhere
 
 
@@ -95,3 +95,51 @@ async def test_a_round_that_has_begun_without_a_compensation_ends_at_once(ff, si
     await ff.pause_lane("default")
     await run.cancel()
     assert await run.state() == "cancelled"
+
+
+async def failed_account(ff, sim, endings, *, register="on_end", is_first=True, deposits=3):
+    bugs = [KeyError()]
+
+    def check(balance: int) -> None:
+        if bugs and balance == deposits:
+            raise bugs.pop()
+
+    @ff.handler(strict=True, lock="account")
+    async def account(task: Task) -> int:
+        if not is_first:
+            await task.step("open", int)
+        await getattr(task, register)("status", lambda: endings.update({task.step_key: task.ending.state}))
+        balance = await task.state(int) or 0
+        while balance < 100:
+            await task.step("check", check, balance)
+            balance += (await task.wait_for_signal("deposit")).payload
+        return balance
+
+    run = await ff.submit(account)
+    for _ in range(deposits):
+        await run.signal("deposit", 1)
+    await sim.settle()
+    return run
+
+
+@everywhere
+async def test_a_trusted_replay_keeps_the_signals_and_repeats_the_opening_on_end(ff, sim):
+    run = await failed_account(ff, sim, endings := {})
+    with pytest.raises(errors.ReplayNotAllowed, match=r"drops the 3 signals.*trust_journal"):
+        await run.replay(keep_journal=True)
+    await run.replay(trust_journal=True)
+    await sim.settle()
+    await run.cancel()
+    await run.wait()
+    await run.replay(trust_journal=True)
+    await run.signal("deposit", 100)
+    assert await run.result() == 103
+    assert (list(endings.values()), sim.warnings) == (["failed", "cancelled", "completed"], [])
+
+
+@pytest.mark.parametrize("variant", [{"register": "on_rollback"}, {"is_first": False}, {"deposits": 0}])
+async def test_that_replay_is_refused_after_other_compensations_or_without_signals(ff, sim, variant):
+    run = await failed_account(ff, sim, {}, **variant)
+    with pytest.raises(errors.ReplayNotAllowed) as refusal:
+        await run.replay(trust_journal=True)
+    assert ("3 signals" in str(refusal.value), await run.state()) == ("deposits" not in variant, "failed")

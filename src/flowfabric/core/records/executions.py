@@ -10,7 +10,7 @@ import msgspec
 from flowfabric.contracts.branches import HeadroomWait
 from flowfabric.contracts.ids import quota_key_id_of
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.contracts.journal import FORMAT_5
+from flowfabric.contracts.journal import FORMAT_5, FORMAT_6
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.replies import AwaitedValue
 from flowfabric.contracts.rounds import NextRound
@@ -244,6 +244,10 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """After a success, the number of the first child that an ``on_end`` function submits."""
     restart: PendingRestart | None = None
     """Set if the success is that of a round, and another round follows."""
+    repeatable: int = 0
+    """How many of ``done`` are ``on_end`` functions from before the first step or wait."""
+    received_signals: int = 0
+    """The number of signals that the journal's waits have received, once a compensation has run."""
     needs_rerun: bool = False
     """Whether the handler is re-run even without a registered compensation, because it may reach one."""
 
@@ -617,6 +621,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """Whether another execution has ever waited for a reply or a note of this one."""
     expects_compensation: bool = False
     """Whether the last round began with a compensation, and this one has yet to record a step or to wait."""
+    earlier_ends: int = 0
+    """How often the journal was replayed after its ``on_end`` functions had run."""
     has_shielded: bool = False
     """Whether a shielded step has started, so that a parent's rollback waits for this execution's end."""
     needs_format_5: bool = False
@@ -703,6 +709,8 @@ class Execution(Record, rename=SHORT_NAMES):
     @property
     def worker_format(self) -> int:
         """The journal format that a worker must read in order to continue the execution."""
+        if self.earlier_ends:
+            return max(self.journal_format, FORMAT_6)
         return max(self.journal_format, FORMAT_5) if self.needs_format_5 else self.journal_format
 
     @property

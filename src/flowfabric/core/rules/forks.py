@@ -195,7 +195,11 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork.fixed_inputs = original.fixed_inputs
     if args.entries:
         fork.set_version(original.version)
-        fork.journal_format, fork.needs_format_5 = original.journal_format, original.needs_format_5
+        fork.journal_format, fork.needs_format_5, fork.earlier_ends = (
+            original.journal_format,
+            original.needs_format_5,
+            original.earlier_ends,
+        )
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))

@@ -150,8 +150,6 @@ def _record(
         if entry.compensation is CompensationState.REGISTERED:
             entry.is_on_end = step is not None and step.is_on_end
             _count_compensation(work, work.edit(execution), entry)
-        elif entry.compensation is CompensationState.DONE and execution.rollback is not None:
-            work.edit(execution).rollback = replace(execution.rollback, done=execution.rollback.done + 1)
         if step is not None:
             _apply_step_effects(work, execution, step)
         if execution.expects_compensation and role in (Role.STEP, Role.SLEEP, Role.TRY):
@@ -195,6 +193,13 @@ def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) 
         names, edited = list(lease.shielded_steps), work.edit(execution)
         names.remove(step.name)
         edited.lease = edited.lease and replace(edited.lease, shielded_steps=tuple(names))
+    if step.compensation is CompensationState.DONE and (rollback := execution.rollback) is not None:
+        work.edit(execution).rollback = replace(
+            rollback,
+            done=rollback.done + 1,
+            repeatable=rollback.repeatable + step.is_repeatable,
+            received_signals=step.received_signals,
+        )
     if step.ends_group or step.given_up or step.unused_signals:
         _end_waits(work, execution, step)
     if step.withdrawn_question is not None:

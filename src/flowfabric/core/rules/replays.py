@@ -85,13 +85,16 @@ def replay(
     Nothing is changed if ``MaxReplaysExhausted`` or ``ReplayNotAllowed`` is raised.
     """
     _refuse_replay(execution, args)
-    if submission is not None and args.keep_journal:
+    repeats_end = args.keep_journal and is_undone(execution)
+    if submission is not None and args.keep_journal and not repeats_end:
         _refuse_unfinished_rollback(work, execution, submission)
     # An unfinished rollback may always continue: it writes no state, and its journal has the state it read.
     if args.keep_journal and execution.rollback is None and not args.trust_journal:
         _refuse_journal(work, execution, submission)
     execution = work.edit(execution)
     refuse_replay_without_original(work, execution, keep_journal=args.keep_journal)
+    if repeats_end:
+        execution.rollback, execution.earlier_ends = None, execution.earlier_ends + 1
     outcome = execution.outcome
     execution.undoes_cancellation = execution.cancelled_by == OPERATOR_OVERRIDE
     _keep_success_for_parent(execution)
@@ -148,11 +151,19 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
     cap = replay_cap(execution)
     if execution.replay_count >= cap:
         raise errors.MaxReplaysExhausted(execution_id=args.execution_id, max_replay_count=cap)
-    if args.keep_journal and is_undone(execution):
-        raise errors.ReplayNotAllowed(
-            "A rollback or on_end has undone the run's recorded steps. Replay it without the journal.",
-            execution_id=args.execution_id,
-        )
+    if not (args.keep_journal and is_undone(execution)):
+        return
+    rollback = execution.rollback
+    reason = "A rollback or on_end has undone the run's recorded steps. Replay it without the journal."
+    if rollback is not None and (count := rollback.received_signals):
+        reason += f" That drops the {count} signal{'s' * (count > 1)} that its round has received."
+        if rollback.repeatable == rollback.done and not (rollback.left or execution.is_undone_elsewhere):
+            if args.trust_journal:
+                return
+            reason += (
+                " To drop none, pass trust_journal: its on_end functions then run again at the next end."
+            )
+    raise errors.ReplayNotAllowed(reason, execution_id=args.execution_id)
 
 
 def _refuse_unfinished_rollback(work: Work, execution: Execution, submission: CreateExecutionArgs) -> None:

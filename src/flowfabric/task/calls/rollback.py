@@ -111,7 +111,7 @@ async def on_rollback(
     digest = bound_digest(call, runtime.sources) if is_digested else b""
     async with journal.addable(journal_key, is_report=True) as journal_call:
         if compensations.cut_groups is not None and compensations.cut_groups.precede(journal_call.branch):
-            compensations.doubtful[attachment_key(journal_key, Role.UNDO, 0)] = plain_text(name)
+            compensations.doubtful[journal_key] = plain_text(name)
         if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
             if journal_key in compensations.inherited:
                 if await _is_unchanged(runtime, entry.fingerprint, digest, call):
@@ -236,10 +236,13 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
     if claim.has_fixed_result:
         compensations.keep_on_end()
     unreached = sorted(compensations.unreached | compensations.inherited)
-    missing = [key for key in unreached if attachment_key(key, Role.UNDO, 0) not in journal.recorded]
+    missing = [key for key in unreached if _undo_key(runtime, key) not in journal.recorded]
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await _register(runtime, journal.root_log)
+    signals = {
+        one.signal_id for entry in journal.recorded.values() if not entry.timed_out for one in entry.signals
+    }
     journal.root.cancel_scopes += (compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
     for journal_key, (name, _, options, call, _) in sorted(
@@ -247,15 +250,28 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
     ):
         if journal_key in compensations.inherited or await _is_left_to_others(runtime, journal_key):
             continue
-        undo_key = attachment_key(journal_key, Role.UNDO, 0)
-        is_doubtful = undo_key in compensations.doubtful and undo_key not in journal.recorded
+        undo_key = _undo_key(runtime, journal_key)
+        is_doubtful = journal_key in compensations.doubtful and undo_key not in journal.recorded
         if is_doubtful and (refusal := _refusal_in_doubt(runtime, name)) is not None:
             failed.append((name, refusal))
             continue
         retried = options if options.states_retries else dataclasses.replace(options, retries=RETRIES)
         invoke = None if is_async else run_branch_in_thread
         try:
-            await run_step(runtime, undo_key, call, retried, invoke=invoke, role=Role.UNDO)
+            await run_step(
+                runtime,
+                undo_key,
+                call,
+                retried,
+                invoke=invoke,
+                role=Role.UNDO,
+                compensation=CompensationState.DONE,
+                doubtful_compensation=compensations.doubtful.get(journal_key, "")
+                if claim.journal_format >= FORMAT_5
+                else "",
+                is_repeatable=journal_key in compensations.opening and journal_key in compensations.on_end,
+                received_signals=len(signals),
+            )
         except Exception as error:  # noqa: BLE001 - the other compensations must still run
             failed.append((name, error))
     failed += await _errors_of_missing(runtime, missing, ending)
@@ -268,6 +284,12 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
         names = ", ".join(repr(name) for name, _ in failed)
         subject = "on_end" if claim.has_fixed_result else "the rollback"
         raise ExceptionGroup(f"{subject} could not run {names}", [error for _, error in failed])
+
+
+def _undo_key(runtime: Runtime, journal_key: JournalKey) -> JournalKey:
+    """Return the key of the step in which a compensation runs at this end."""
+    assert runtime.claim.rollback is not None
+    return attachment_key(journal_key, Role.UNDO, runtime.claim.rollback.earlier_ends)
 
 
 def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.codec import require_result_type
 from flowfabric.contracts.check import check
 from flowfabric.contracts.journal import (
-    FORMAT_5,
-    CompensationState,
     RecordStepArgs,
 )
 from flowfabric.core.journal.roles import JournalKey, Role
@@ -62,6 +60,7 @@ async def run_step(
     role: Role = Role.STEP,
     call: JournalCall | None = None,
     may_vary: bool = False,
+    **fields: Any,
 ) -> Any:
     """Return a step's recorded result, or run the step and record its result.
 
@@ -75,6 +74,7 @@ async def run_step(
             function is the engine's own, and its entry gets no duration.
         call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
         may_vary: whether the arguments may differ in a re-run of a correct handler, so that they never drift.
+        fields: further fields of ``RecordStepArgs``.
     """
     journal, is_compensation = runtime.journal, role is Role.UNDO
     returns = Any if is_compensation else return_type(function)
@@ -118,13 +118,10 @@ async def run_step(
                 returns,
                 is_finished_work=invoke is not None or not call.is_cancel_requested,
                 took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
-                compensation=CompensationState.DONE if is_compensation else None,
                 fingerprint=fingerprint,
                 basis=fingerprint and basis,
-                doubtful_compensation=journal.compensations.doubtful.get(journal_key, "")
-                if is_compensation and journal.claim.journal_format >= FORMAT_5
-                else "",
                 given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
+                **fields,
             )
         except LeaseLostInterrupt:
             if journal.leased.lease.has_run_ended and role is Role.STEP and runtime.next_round is None:

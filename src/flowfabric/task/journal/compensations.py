@@ -48,7 +48,7 @@ class Compensations:
             hand-over. They may still register its compensation.
         is_caught_up: whether this run has begun a step or another call that a re-run must repeat.
         cut_groups: the task groups that a stop has cut short. None outside a rollback.
-        doubtful: the names of the compensations that follow such a group, by the keys of their ``UNDO``.
+        doubtful: the names of the compensations that follow such a group, by their keys.
         replay: the cancel scope in which a rollback re-runs the handler. None outside a rollback.
         passable: the futures on which that re-run's new notes, tags, replies and usage reports are blocked,
             each with the path of its branch and the ``position`` at which it was called.

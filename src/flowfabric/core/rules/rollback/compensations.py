@@ -254,6 +254,7 @@ def rollback_info(execution: Execution) -> RollbackInfo | None:
         total=total,
         is_shared=execution.first_original_id is not None,
         restarts=rollback.restart is not None,
+        earlier_ends=execution.earlier_ends,
     )
 
 
