@@ -154,6 +154,8 @@ class JournalEntry(Value):
     """A digest of the code and the data from which the call's arguments came, or 0 if they may vary."""
     is_on_end: bool = False
     """Whether the entry registers a compensation that also runs after success."""
+    attempt_index: AttemptIndex | None = None
+    """The attempt that has registered the compensation, if the entry is one and that is known."""
     sequence: tuple[Amount, Amount] | None = None
     """The lease's epoch and the write's number, which order the entries of one millisecond, if known."""
 

@@ -54,6 +54,8 @@ class TaskBase(TaskParameter):
 
         A retry or a worker crash starts a new attempt. Resuming after a wait does not.
         """
+        if self._runtime.earlier_attempt is not None:
+            return self._runtime.earlier_attempt
         attempt = self._runtime.claim.attempt_index
         self._runtime.note_reading(of_run=attempt > 0)
         return attempt

@@ -98,6 +98,7 @@ class Runtime:
         last_outcome_at: the time of the journal's latest outcome, or 0, as of the first ``task.inputs()``.
         ending: the value of ``task.ending``.
         next_round: the value of ``task.restart``, which the handler has to return.
+        earlier_attempt: the value of ``task.attempt``, if a rollback re-runs an attempt before the last.
         arguments: the handler's decoded input, by parameter.
         dependencies: the values of its dependencies, by parameter.
     """
@@ -106,6 +107,7 @@ class Runtime:
     ending: Ending | None = None
     handler: Handler[..., Any] | None = None
     next_round: NextRound | None = None
+    earlier_attempt: int | None = None
     last_outcome_at: int | None = None
     arguments: Mapping[str, Any] = MappingProxyType({})
     dependencies: Mapping[str, Any] = MappingProxyType({})

@@ -45,6 +45,7 @@ class JournalRecord(Record):
     """The time at which a step failed, if that was before ``recorded_at``."""
     is_on_end: bool = False
     sequence: tuple[int, int] | None = None
+    attempt_index: int | None = None
 
     @property
     def identity(self) -> str:

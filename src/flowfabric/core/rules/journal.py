@@ -149,6 +149,7 @@ def _record(
         work.add(entry)
         if entry.compensation is CompensationState.REGISTERED:
             entry.is_on_end = step is not None and step.is_on_end
+            entry.attempt_index = args.attempt_index
             _count_compensation(work, work.edit(execution), entry)
         if step is not None:
             _apply_step_effects(work, execution, step)
@@ -484,4 +485,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         input_revision=record.input_revision,
         is_on_end=record.is_on_end,
         sequence=record.sequence,
+        attempt_index=record.attempt_index,
     )

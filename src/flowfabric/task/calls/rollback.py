@@ -28,13 +28,15 @@ import functools
 import inspect
 import logging
 import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict, replace
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY, CompleteExecutionArgs
 from flowfabric.contracts.ids import plain_text
-from flowfabric.contracts.journal import FORMAT_5, CompensationState
+from flowfabric.contracts.journal import FORMAT_5, CompensationState, JournalEntry
 from flowfabric.contracts.rollback import (
     ClaimCompensationArgs,
     CompensationLeft,
@@ -46,7 +48,7 @@ from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.projection import project
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.handlers.failures import Ending
-from flowfabric.reruns.branches import begin_member, is_inside_step, recording
+from flowfabric.reruns.branches import active_branch, begin_member, is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.steps import require_recordable, run_step
@@ -54,6 +56,7 @@ from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.bound_values import bound_digest
+from flowfabric.task.matching.earlier_attempts import attempts_that_registered
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.matching.format_4.bound_values import format_4_digest
 from flowfabric.task.stored_errors.exceptions import summary
@@ -62,13 +65,14 @@ from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.step_options import StepOptions
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
+
+OpenRun = Callable[[list[JournalEntry]], AbstractAsyncContextManager[tuple["Runtime", Callable[[], Any]]]]
+"""A function that prepares a further call of the handler on a journal, under the same lease."""
 
 RETRIES: Final = 10
 
@@ -83,9 +87,8 @@ POLL_S: Final = 0.005
 
 CHANGED: Final = "would get other arguments than the step that it undoes ran with"
 MISSING_ADVICE: Final = (
-    ". If the code has changed, restore it and replay the run with its journal. If only an earlier attempt "
-    "registered it, as in an except block that the retry did not enter, a replay cannot reach it "
-    "either: undo the step by hand, and move the on_rollback or on_end before the try"
+    ". If the code has changed, restore it and replay the run with its journal. Otherwise undo the step by "
+    "hand, and let the handler's path depend only on its input and the results of calls"
 )
 
 
@@ -189,17 +192,21 @@ async def _register(runtime: Runtime, log: GateLog | None) -> None:
         await uninterrupted(store())
 
 
-async def roll_back(runtime: Runtime, handler: Callable[[], Any], *, is_async: bool) -> None:
+async def roll_back(
+    runtime: Runtime, handler: Callable[[], Any], open_run: OpenRun, *, is_async: bool
+) -> None:
     """Re-run a handler to collect its compensations, and execute those that have not run yet.
 
     Raises:
         ExceptionGroup: some compensations failed permanently or were not found. All others have run.
     """
     ending = await _replay(runtime, functools.partial(_call, handler, in_thread=not is_async))
-    await _run_compensations(runtime, ending, is_async=is_async)
+    await _end(runtime, ending, open_run, is_async=is_async)
 
 
-async def run_on_end(runtime: Runtime, completion: CompleteExecutionArgs, *, is_async: bool) -> None:
+async def run_on_end(
+    runtime: Runtime, completion: CompleteExecutionArgs, open_run: OpenRun, *, is_async: bool
+) -> None:
     """Store the result of a handler that has returned, and execute its ``on_end`` functions under its lease.
 
     Raises:
@@ -219,22 +226,45 @@ async def run_on_end(runtime: Runtime, completion: CompleteExecutionArgs, *, is_
         rollback = await runtime.leased.execute(project(FixResultArgs, completion))
     journal.claim = lease.claim = replace(lease.claim, rollback=rollback)
     runtime.spending.exempt()
-    await _run_compensations(runtime, "a result", is_async=is_async)
+    await _end(runtime, "a result", open_run, is_async=is_async)
 
 
-async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -> None:
-    """Execute the compensations that the handler has reached. ``ending`` describes how it has ended."""
+async def _end(runtime: Runtime, ending: str, open_run: OpenRun, *, is_async: bool) -> None:
+    """Take the unreached compensations from earlier attempts, and execute all.
+
+    A function may use the ``task`` of the run that has reached it, so that run stays open and executes it.
+    """
+    journal, compensations = runtime.journal, runtime.journal.compensations
+    runtime.leased.lease.require_write()
+    if runtime.claim.has_fixed_result:
+        compensations.keep_on_end()
+    owners: dict[JournalKey, Runtime] = {}
+    async with AsyncExitStack() as runs:
+        for attempt in attempts_that_registered(compensations.unreached, journal):
+            earlier, handler = await runs.enter_async_context(open_run(attempt.entries))
+            earlier.earlier_attempt, earlier.journal.fatal_errors = attempt.attempt_index, {}
+            earlier.note_reading(of_run=True, of_lease=True)  # It may skip other attempts' calls.
+            await _replay(earlier, functools.partial(_call, handler, in_thread=not is_async))
+            earlier.matcher.require_compensations(())
+            earlier.journal.recorded.update(journal.recorded)  # for the compensations' own progress
+            adopted = compensations.adopt(earlier.journal.compensations, attempt.compensations)
+            owners |= dict.fromkeys(adopted, earlier)
+            active_branch.set(runtime.root)
+        await _run_compensations(runtime, ending, owners, is_async=is_async)
+
+
+async def _run_compensations(
+    runtime: Runtime, ending: str, owners: dict[JournalKey, Runtime], *, is_async: bool
+) -> None:
+    """Execute the compensations that were reached. ``ending`` describes how the handler has ended."""
     journal, claim = runtime.journal, runtime.claim
     compensations = journal.compensations
-    assert compensations.undoing is not None
     assert claim.rollback is not None
     runtime.leased.lease.require_write()
     state: Any = PUBLIC_OF_OUTCOME[claim.rollback.outcome].value
     runtime.ending = Ending(
         state=state, restarts=claim.rollback.restarts, **asdict(claim.rollback_cause or RollbackCause())
     )
-    if claim.has_fixed_result:
-        compensations.keep_on_end()
     unreached = sorted(compensations.unreached | compensations.inherited)
     missing = [key for key in unreached if _undo_key(runtime, key) not in journal.recorded]
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
@@ -243,7 +273,10 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
     signals = {
         one.signal_id for entry in journal.recorded.values() if not entry.timed_out for one in entry.signals
     }
-    journal.root.cancel_scopes += (compensations.undoing,)
+    for owner in {runtime, *owners.values()}:
+        assert owner.journal.compensations.undoing is not None
+        owner.ending = runtime.ending
+        owner.root.cancel_scopes += (owner.journal.compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
     for journal_key, (name, _, options, call, _) in sorted(
         compensations.found.items(), key=lambda item: -item[1].number
@@ -257,9 +290,11 @@ async def _run_compensations(runtime: Runtime, ending: str, *, is_async: bool) -
             continue
         retried = options if options.states_retries else dataclasses.replace(options, retries=RETRIES)
         invoke = None if is_async else run_branch_in_thread
+        owner = owners.get(journal_key, runtime)
+        active_branch.set(owner.root)
         try:
             await run_step(
-                runtime,
+                owner,
                 undo_key,
                 call,
                 retried,
@@ -362,7 +397,7 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
             ending = summary(error)
 
     is_same_code = functools.cache(runtime.has_recorded_with_this_code)
-    has_returned = runtime.claim.has_fixed_result
+    has_returned = runtime.claim.has_fixed_result and runtime.earlier_attempt is None
     journal.repeats_failures, gate.timers.fires_timeouts = not has_returned, False
     compensations.pass_added = lambda: not is_same_code() and _pass_added_calls(runtime, must_return=False)
     running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)

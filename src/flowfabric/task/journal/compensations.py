@@ -112,6 +112,14 @@ class Compensations:
         self.inherited &= self.on_end
         self.before_new_call = None
 
+    def adopt(self, earlier: Compensations, journal_keys: set[JournalKey]) -> set[JournalKey]:
+        """Take those of the keys that the re-run of an earlier attempt has reached, and return them."""
+        reached = journal_keys & earlier.found.keys()
+        self.found |= {key: earlier.found[key] for key in reached}
+        self.doubtful |= {key: earlier.doubtful[key] for key in reached & earlier.doubtful.keys()}
+        self.inherited -= reached - earlier.inherited
+        return reached
+
     def note_cancelled_call(self, branch: Branch) -> None:
         """Take note of a call that a stop has cancelled, for the compensations that follow it."""
         if self.cut_groups is not None:

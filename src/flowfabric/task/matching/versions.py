@@ -273,7 +273,7 @@ class JournalGuard:
         calls = self._rollback_calls
         while calls and self._is_reached(calls[-1]):
             calls.pop()
-        return calls[-1] if calls and not (since and _precedes(calls[-1], since)) else None
+        return calls[-1] if calls and not (since and precedes(calls[-1], since)) else None
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
@@ -448,7 +448,7 @@ def _path_of(entry: JournalEntry) -> str | None:
     return None if name is None else roles.split(name)[0]
 
 
-def _precedes(entry: JournalEntry, other: JournalEntry) -> bool:
+def precedes(entry: JournalEntry, other: JournalEntry) -> bool:
     """Return whether an entry is known to have been recorded before another one."""
     if entry.recorded_at == other.recorded_at and entry.sequence and other.sequence:
         return entry.sequence < other.sequence
@@ -458,7 +458,7 @@ def _precedes(entry: JournalEntry, other: JournalEntry) -> bool:
 def _latest(entries: Sequence[JournalEntry]) -> list[JournalEntry]:
     """Return the entries that precede none of the others."""
     last = max(entries, key=lambda entry: (entry.recorded_at, entry.sequence or ()))
-    return [entry for entry in entries if not _precedes(entry, last)]
+    return [entry for entry in entries if not precedes(entry, last)]
 
 
 def _is_own_work(entry: JournalEntry) -> bool:

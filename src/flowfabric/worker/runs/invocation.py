@@ -6,7 +6,7 @@ import decimal
 import inspect
 import logging
 import zlib
-from contextlib import nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from traceback import clear_frames
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -51,7 +51,7 @@ from flowfabric.worker.runs.format_4_inputs import with_named_input
 from flowfabric.worker.runs.outcomes import Outcome, outcome_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
@@ -216,6 +216,35 @@ class Invocation:
                     self._run_with_tasks = run if run.may_have_tasks else None
 
     async def _call_with_task(self, run: BranchingRun, arguments: list[Any], named: dict[str, Any]) -> Any:
+        handler, claim, is_new = self.handler, self.leased.lease.claim, not self._entries
+        task = self._new_task(run)
+        self.runtime = runtime = runtime_of(task)
+        try:
+            arguments = await self._bind(task, arguments, named, is_new=is_new)
+            if claim.rollback is not None:
+                await roll_back(
+                    runtime, handler.bound(arguments, named), self._open_run, is_async=handler.is_async
+                )
+                return None
+            if handler.process:
+                function = handler.bound(arguments, named)
+                value = await call_in_process(runtime, (handler.kind, 0), function, None, is_step=False)
+            else:
+                value = await self._invoke(arguments, named)
+            if runtime.next_round is not None and value is not runtime.next_round:
+                raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
+        except BaseException as error:
+            self._warn_of_skipped_clause(run, error)
+            await self._end_steps(runtime, error)
+            raise
+        if not self.leased.lease.is_continued_later:
+            # A re-run does not repeat the calls of asyncio tasks that outlive the handler.
+            run.run_calls = None
+        if runtime.has("journal"):
+            await self._end_journal(runtime, value)
+        return value
+
+    def _new_task(self, run: BranchingRun) -> Task:
         handler, worker, claim = self.handler, self._worker, self.leased.lease.claim
         run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
         run.has_old_names = claim.journal_format < FORMAT_3
@@ -238,43 +267,46 @@ class Invocation:
             submissions=worker.submissions,
             processes=worker.processes,
         )
-        self.runtime = runtime = runtime_of(task)
-        is_new, self._entries, kept = not self._entries, (), self._input
-        try:
-            if self._has_factories or (handler.takes_task and not handler.parameters.has_plain_types):
-                parameters, values = handler.parameters, self._input
-                kept = await keep_arguments(runtime, parameters, values, self._given, is_new=is_new)
-                if kept is not values:
-                    arguments, own = parameters.arranged(kept)
-                    named |= own
-            if handler.takes_task:
-                if self.leased.has_codecs and self.leased.hides_values:
-                    await self.leased.load_fingerprint_key()
-                runtime.handler, runtime.arguments, runtime.dependencies = handler, kept, self._provided
-                if not is_new:
-                    runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
-                arguments.insert(0, task if handler.is_async else SyncTask(task))
-                run.run_calls = JournalledCalls(runtime)
-            if claim.rollback is not None:
-                await roll_back(runtime, handler.bound(arguments, named), is_async=handler.is_async)
-                return None
-            if handler.process:
-                function = handler.bound(arguments, named)
-                value = await call_in_process(runtime, (handler.kind, 0), function, None, is_step=False)
-            else:
-                value = await self._invoke(arguments, named)
-            if runtime.next_round is not None and value is not runtime.next_round:
-                raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
-        except BaseException as error:
-            self._warn_of_skipped_clause(run, error)
-            await self._end_steps(runtime, error)
-            raise
-        if not self.leased.lease.is_continued_later:
-            # A re-run does not repeat the calls of asyncio tasks that outlive the handler.
-            run.run_calls = None
-        if runtime.has("journal"):
-            await self._end_journal(runtime, value)
-        return value
+        self._entries = ()
+        return task
+
+    async def _bind(
+        self, task: Task, arguments: list[Any], named: dict[str, Any], *, is_new: bool
+    ) -> list[Any]:
+        """Return the positional arguments, and update ``named``, with the task and the first run's values."""
+        handler, runtime, kept = self.handler, runtime_of(task), self._input
+        if self._has_factories or (handler.takes_task and not handler.parameters.has_plain_types):
+            parameters, values = handler.parameters, self._input
+            kept = await keep_arguments(runtime, parameters, values, self._given, is_new=is_new)
+            if kept is not values:
+                arguments, own = parameters.arranged(kept)
+                named |= own
+        if handler.takes_task:
+            if self.leased.has_codecs and self.leased.hides_values:
+                await self.leased.load_fingerprint_key()
+            runtime.handler, runtime.arguments, runtime.dependencies = handler, kept, self._provided
+            if not is_new:
+                runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
+            arguments.insert(0, task if handler.is_async else SyncTask(task))
+            runtime.run.run_calls = JournalledCalls(runtime)
+        return arguments
+
+    @asynccontextmanager
+    async def _open_run(
+        self, entries: list[JournalEntry]
+    ) -> AsyncIterator[tuple[Runtime, Callable[[], Any]]]:
+        """Prepare a further call of the handler, with the open dependencies and a fresh copy of the input."""
+        handler, lease, parameters = self.handler, self.leased.lease, self.handler.parameters
+        assert self.runtime is not None
+        self._entries, self._rehearsal = entries, None
+        self._given = arguments_of(handler, lease.claim, has_begun=True)
+        self._input = parameters.with_field_defaults(self._given, has_begun=True)
+        arguments, named = parameters.arranged(self._input)
+        with BranchingRun(self._slot, self.runtime.run.task, lease.threads) as run:
+            run.function, run.package = handler.function, self.runtime.run.package
+            task, named = self._new_task(run), {**named, **self._provided}
+            arguments = await self._bind(task, arguments, named, is_new=False)
+            yield runtime_of(task), handler.bound(arguments, named)
 
     def _warn_of_skipped_clause(self, run: BranchingRun, error: BaseException) -> None:
         lease = self.leased.lease
@@ -295,7 +327,7 @@ class Invocation:
         try:
             with engine_code():
                 self._fixed = await self._completion(value)
-            await run_on_end(runtime, self._fixed, is_async=self.handler.is_async)
+            await run_on_end(runtime, self._fixed, self._open_run, is_async=self.handler.is_async)
         except BaseException as error:
             await self._end_steps(runtime, error)
             raise

@@ -188,9 +188,13 @@ class LeftoverLog:
         self._writing = asyncio.Lock()
         self._count, self._numbers = 0, itertools.count()
         for entry in sorted(entries, key=lambda entry: entry.ordinal):
-            self._count = entry.ordinal + 1
-            for record in msgspec.json.decode(step_value(entry, str), type=list[Record]):
-                self.apply(record)
+            self.read(entry)
+
+    def read(self, entry: JournalEntry) -> None:
+        """Apply the records of the next entry."""
+        self._count = entry.ordinal + 1
+        for record in msgspec.json.decode(step_value(entry, str), type=list[Record]):
+            self.apply(record)
 
     def leftover(self, key: JournalKey | None) -> Leftover | None:
         """Return the leftover with a key, if there is one."""
