@@ -271,6 +271,7 @@ class Runtime:
             self.has_read_lease |= of_lease
             if of_run:
                 self.journal.has_read_run_state = True
+                self.matcher.guard.varies_in_attempt |= of_lease
 
     async def begin(self, *, is_wait: bool = False) -> None:
         """Wait until the current call may start; see ``Journal.begin``.

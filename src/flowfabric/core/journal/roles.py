@@ -147,6 +147,8 @@ class Role(StrEnum):
     """An exception that has ended an attempt, for the re-run of a rollback."""
     DRIFT = "drift"
     """The keys of calls whose drift has been reported."""
+    CAUGHT_UP = "caught_up"
+    """The fact that an attempt which has read its number has reached all recorded steps. From format 6."""
 
 
 SUFFIXES: Final = {
@@ -184,6 +186,7 @@ RUN_FACTS: Final = frozenset(
         Role.LEFTOVERS,
         Role.FATAL_ERROR,
         Role.DRIFT,
+        Role.CAUGHT_UP,
     }
 )
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS

@@ -88,6 +88,9 @@ class Checks(Protocol):
     async def verify(self, journal_key: JournalKey, role: Role, branch: Branch, *, is_wait: bool) -> None:
         """Check that no recorded step was skipped before a new call starts."""
 
+    async def mark_caught_up(self) -> None:
+        """Store that this attempt has reached all recorded steps, if it has."""
+
     def is_misfit(self, journal_key: JournalKey, role: Role, gate: Gate) -> bool:
         """Return whether a new call would skip a recorded step, for which ``verify`` holds the run back."""
 

@@ -329,6 +329,8 @@ class Journal(Entries):
         if self.checks.drift is not None:
             await self.checks.drift.report()
         call.new = None
+        if self.has_read_run_state and call.is_journalled and not branch.is_in_step:
+            await self.checks.mark_caught_up()
         if not call.is_optional:
             self.compensations.is_caught_up = True
             if self.compensations.before_new_call is not None:

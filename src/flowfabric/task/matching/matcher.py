@@ -136,6 +136,10 @@ class Matcher:
         if self.guard.has_records:
             await self.guard.verify(journal_key, role, branch, is_wait=is_wait)
 
+    async def mark_caught_up(self) -> None:
+        """Store that this attempt has reached all recorded steps, if it has."""
+        await self.guard.mark_caught_up()
+
     def is_misfit(self, journal_key: JournalKey, role: Role, gate: Gate) -> bool:
         """Return whether a new call would skip a recorded step, for which ``verify`` holds the run back."""
         return self.is_rerun and self.guard.is_misfit(journal_key, role, gate)

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from msgspec.structs import replace
 
 from flowfabric.codec import Undecodable
+from flowfabric.contracts.journal import FORMAT_6
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import Role, role_of
@@ -75,7 +76,11 @@ class JournalGuard:
         leftovers: the ordinals, by name, of the records that a failed attempt made after its failure. They
             need not be reached.
         received_sets: the sets that the handler has received.
+        varies_in_attempt: whether the handler has read a value that differs even between the runs of one
+            attempt, such as ``task.resumed``.
     """
+
+    varies_in_attempt = False
 
     def __init__(
         self, journal: Journal, entries: Sequence[JournalEntry], correction: Correction | None
@@ -158,7 +163,7 @@ class JournalGuard:
         Raises:
             HeldBackInterrupt: a recorded step was skipped, and the handler has a version or is strict.
         """
-        if role in roles.ADDABLE or self._journal.may_diverge():
+        if role in roles.ADDABLE or self.may_skip():
             return
         holds_misfits = self._journal.holds_misfits
         if holds_misfits and role is not Role.SUBMISSION and _is_in_winner(branch, is_wait=is_wait):
@@ -211,8 +216,26 @@ class JournalGuard:
     def is_misfit(self, journal_key: JournalKey, role: Role, gate: Gate) -> bool:
         """Return whether a new call would skip a recorded step, for which ``verify`` holds the run back."""
         journal = self._journal
-        is_checked = journal.holds_misfits and role not in roles.ADDABLE and not journal.may_diverge()
+        is_checked = journal.holds_misfits and role not in roles.ADDABLE and not self.may_skip()
         return is_checked and self._skipped_step(journal_key, gate) is not None
+
+    def may_skip(self) -> bool:
+        """Return whether unchanged code may leave a recorded step out.
+
+        An attempt's number is the same in all its runs, so one that has reached all steps must do so again.
+        """
+        return self._journal.may_diverge() and (self.varies_in_attempt or self._caught_up is None)
+
+    async def mark_caught_up(self) -> None:
+        """Store that this attempt has reached all recorded steps, if it has."""
+        journal, claim = self._journal, self._journal.claim
+        if self.varies_in_attempt or claim.rollback or claim.journal_format < FORMAT_6 or self._caught_up:
+            return
+        required = self._unreached_required
+        while required and required[-1][1] < self._ordinals.get(required[-1][0], 0):
+            required.pop()
+        if not required:
+            await journal.record_marker(self._caught_up_key, Role.CAUGHT_UP)
 
     def require_compensations(self, missing: Sequence[JournalKey]) -> None:
         """Hold a strict or versioned handler's rollback back if it has not reached all compensations."""
@@ -238,7 +261,7 @@ class JournalGuard:
 
     def expected(self, journal_keys: Collection[JournalKey]) -> list[JournalKey]:
         """Return those of the recorded keys that unchanged code must reach in this run."""
-        if not journal_keys or self._journal.may_diverge():
+        if not journal_keys or self.may_skip():
             return []
         return [
             (entry.name, entry.ordinal)
@@ -277,7 +300,7 @@ class JournalGuard:
 
     def next_unreached(self, path: str, prefix: str) -> JournalKey | None:
         """Return a call whose name has a prefix, and that a branch has recorded after all that it reached."""
-        if self._journal.may_diverge():
+        if self.may_skip():
             return None
         for entry in reversed(self._calls_by_path.get(path, ())):
             if self._is_reached(entry):
@@ -347,6 +370,22 @@ class JournalGuard:
         starts, ends = self._detour_bounds
         begun = bisect_right(starts, entry.recorded_at)
         return begun > 0 and entry.recorded_at <= ends[begun - 1]
+
+    @property
+    def _caught_up_key(self) -> JournalKey:
+        claim = self._journal.claim  # A fork copies the entries, and counts its attempts anew.
+        return f"flowfabric caught up {claim.execution_id}{roles.STATE_COPY_SUFFIX}", claim.attempt_index
+
+    @cached_property
+    def _caught_up(self) -> JournalEntry | None:
+        """The marker of an earlier run of this attempt. It is read before this run writes one."""
+        return self._journal.recorded.get(self._caught_up_key)
+
+    @cached_property
+    def _unreached_required(self) -> list[JournalKey]:
+        """The required calls outside steps. Reached ones are dropped from the end."""
+        branches = (calls for path, calls in self._recorded.items() if not roles.is_in_step(path))
+        return [journal_key for journal_key, _ in chain.from_iterable(branches)]
 
     @cached_property
     def _detour_bounds(self) -> tuple[list[int], list[float]]:

@@ -208,7 +208,7 @@ class _ReadOnlyEngine:
                 pass
             case WriteNotesArgs() | WriteReplyArgs() | WriteTagsArgs() if _has_records_ahead():
                 pass
-            case RecordStepArgs(role=role) if role == Role.DRIFT or (
+            case RecordStepArgs(role=role) if role in (Role.DRIFT, Role.CAUGHT_UP) or (
                 role in _DISCARDED and _has_records_ahead()
             ):
                 entry = JournalEntry(
@@ -236,8 +236,9 @@ class _ReadOnlyEngine:
         call, journal = current_call.get(), _current_journal()
         if self.finding or journal is None or not isinstance(call, JournalCall) or call.branch.path:
             return
-        is_allowed = call.is_optional or journal.may_diverge()
-        if is_allowed and (steps := cast("Matcher", journal.checks).unreached_steps()):
+        matcher = cast("Matcher", journal.checks)
+        is_allowed = call.is_optional or matcher.guard.may_skip()
+        if is_allowed and (steps := matcher.unreached_steps()):
             self.finding = Finding(
                 f"a new call comes before {steps}, which may have changed", held_back=False
             )

@@ -58,6 +58,13 @@ def test_progress_resets_the_counts_of_lost_leases(book: Rulebook, how: str) -> 
     assert (execution.lost_leases, execution.lost_alone) == (0, 0)
 
 
+def test_catching_up_with_the_journal_is_no_progress(book: Rulebook) -> None:
+    execution_id = book.create()
+    lose(book, execution_id, alone=True)
+    book.run(step(execution_id, book.claim(execution_id), attempt_index=1, role="caught_up"))
+    assert book.execution(execution_id).lost_leases == 1
+
+
 def test_a_released_revoked_or_regained_lease_does_not_count_as_lost(book: Rulebook) -> None:
     execution_id = book.create()
     lose(book, execution_id, alone=True)
