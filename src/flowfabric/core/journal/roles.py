@@ -146,7 +146,7 @@ class Role(StrEnum):
     FATAL_ERROR = "fatal_error"
     """An exception that has ended an attempt, for the re-run of a rollback."""
     DRIFT = "drift"
-    """The keys of calls whose drift has been reported."""
+    """The keys of calls whose drift has been reported, or the calls for which the run is held back."""
     CAUGHT_UP = "caught_up"
     """The fact that an attempt which has read its number has reached all recorded steps. From format 6."""
 
@@ -230,6 +230,7 @@ LEFTOVERS_NAME: Final = f"flowfabric leftovers{STATE_COPY_SUFFIX}"
 """A user's name with this suffix is escaped, so none can equal it."""
 FATAL_ERROR_NAME: Final = f"flowfabric fatal error{STATE_COPY_SUFFIX}"
 DRIFT_NAME: Final = f"flowfabric drift{STATE_COPY_SUFFIX}"
+DRIFT_HOLD_NAME: Final = f"flowfabric drift hold{STATE_COPY_SUFFIX}"
 GROUP_STOP_SUFFIX: Final = " stop"
 """The suffix of the event, not an entry, at which a group has stopped waiting for its members' steps."""
 

@@ -77,7 +77,7 @@ class Checks(Protocol):
 
     @property
     def drift(self) -> Finding | None:
-        """The recorded calls to which this run has given other arguments, if there are any."""
+        """The recorded calls to which this run has given other arguments, or for which it was held back."""
 
     def choose_key(self, request: KeyRequest) -> tuple[JournalKey, int]:
         """Return a call's key and its name's new count, during an exception or after a failure."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5
-from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.core.journal.roles import DRIFT_HOLD_NAME, JournalKey, Role
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.corrections import Correction
 from flowfabric.task.matching.drift import Drift
@@ -45,7 +45,7 @@ class Matcher:
 
     Attributes:
         correction: the entries of earlier inputs, if the input was corrected.
-        drift: the recorded calls to which this run has given other arguments, if there are any.
+        drift: the recorded calls to which this run has given other arguments, or for which it was held back.
     """
 
     follows_failure = False
@@ -64,6 +64,8 @@ class Matcher:
         self._markers = entries and [entry for entry in entries if entry.role in _MARKERS]
         if self._markers:
             self.guard.leftovers = self._retries.marked
+        if (DRIFT_HOLD_NAME, 0) in journal.recorded:
+            self.drift = Drift(journal)
 
     @cached_property
     def guard(self) -> JournalGuard:
@@ -112,18 +114,21 @@ class Matcher:
             recorded = 0 if entry is None else entry.fingerprint
             if reason := self.guard.compare(journal_key, recorded, fingerprint, arguments, digest):
                 self._refuse_misdelivery(reason)
-            if basis and entry is not None and recorded not in (0, fingerprint):
-                self._note_drift(entry, fingerprint, basis)
+            if basis and entry is not None and recorded and (recorded != fingerprint or self.drift):
+                self._note_drift(entry, fingerprint, basis, arguments)
         if entry is not None and self.correction is not None:
             self.correction.compare(journal_key, fingerprint)
 
-    def _note_drift(self, entry: JournalEntry, fingerprint: int, basis: int) -> None:
+    def _note_drift(self, entry: JournalEntry, fingerprint: int, basis: int, arguments: Any) -> None:
         """Add a call to ``drift`` if its arguments differ. A retry has its own rule for leftovers."""
         stored, journal_key = self._journal.leased.stored_fingerprint, (entry.name, entry.ordinal)
         is_leftover = entry.ordinal in self.guard.leftovers.get(entry.name, ())
-        if entry.fingerprint != stored(fingerprint) and entry.basis == stored(basis) and not is_leftover:
-            self.drift = self.drift or Drift(self._journal, journal_key)
-            self.drift.add(journal_key)
+        if entry.fingerprint == stored(fingerprint) or is_leftover:
+            if self.drift is not None:
+                self.drift.hold.note_fit(journal_key)
+        elif entry.basis == stored(basis) or (self.drift and self.drift.hold.covers(journal_key)):
+            self.drift = self.drift or Drift(self._journal)
+            self.drift.add(journal_key, arguments)
 
     def _refuse_misdelivery(self, reason: str) -> None:
         """Hold the execution back. A rollback goes on, to see whether this concerns its compensations."""

@@ -103,7 +103,7 @@ class FinalReruns:
             engine.mutes_logs = False
         if (runtime := rerun.runtime) is None:
             return None
-        if (drift := runtime.matcher.drift) is not None:
+        if (drift := runtime.matcher.drift) is not None and drift.calls:
             runtime.journal.leased = leased  # It reports under the real lease.
             await drift.store()
             return HeldBack(drift.reason, if_waived=drift.if_waived)
