@@ -51,6 +51,8 @@ async def restart(runtime: Runtime, value: Any) -> NextRound:
             field="restart",
         )
     following = _with_input(runtime, value)
+    if runtime.matcher.is_rerun:
+        runtime.matcher.guard.require_signals(journal.peek_key(STEP))
 
     async def count_children() -> int:
         return await runtime.leased.execute(RequireEndedChildrenArgs(execution_id=runtime.execution_id))

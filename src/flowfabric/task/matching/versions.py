@@ -1,6 +1,6 @@
 """Detecting handler code that does not match its journal.
 
-There are three symptoms:
+There are four symptoms:
 
 - A new call would start before a recorded step is reached. This suggests a renamed, removed or moved step,
   and continuing could repeat its effect. Each branch is checked separately. Code inside a step is not
@@ -8,6 +8,7 @@ There are three symptoms:
 - A recorded result was returned to a call with different arguments, and the recorded arguments appear under
   another journal key.
 - A recorded call is given another item of a recorded set; see ``received_sets``.
+- A restart would discard a received signal that the code has not reached.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
-from flowfabric.task.journal.entries import label_of
+from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
@@ -249,6 +250,48 @@ class JournalGuard:
                 ),
                 f"the other compensations run, {needed} does not, and the run ends as rollback_failed",
             )
+
+    def require_signals(self, restart: JournalKey) -> None:
+        """Hold a restart back, in any app, if it would discard a signal that the code has not reached."""
+        journal, lease = self._journal, self._leased.lease
+        # A recorded refusal is raised again, and the handler goes on to its later signals.
+        refusal = attachment_key(restart, Role.FAILURE, journal.count(restart, Role.RETRY))
+        is_real = not (lease.claim.rollback or lease.is_rehearsal or refusal in journal.recorded)
+        if not is_real or lease.claim.is_strictness_waived or self.may_skip():
+            return
+        waits = [one for one in self._entries if one.signals and self._is_unreached_signal(one)]
+        if not waits:
+            return
+        count = sum(len(wait.signals) for wait in waits)
+        signals = "a received signal" if count == 1 else f"{count:,} received signals"
+        first = self._shown((waits[0].name, waits[0].ordinal % WAIT_ORDINAL_STRIDE))
+        assert journal.root.gate is not None
+        is_held_anyway = journal.version and self.is_misfit(restart, Role.STEP, journal.root.gate)
+        lease.hold_back(
+            Rule.NAMES.cited(
+                f"task.restart would discard {signals} that the code has not reached, starting at {first}",
+                "Raise version=, and keep the old round under `if task.version`",
+            ),
+            if_waived="" if is_held_anyway else f"the run restarts, and loses {signals}",
+        )
+
+    def _is_unreached_signal(self, wait: JournalEntry) -> bool:
+        """Return whether a wait has consumed signals that unchanged code would have reached by now."""
+        if wait.timed_out or self._is_reached(wait) or (path := _path_of(wait)) is None:
+            return False
+        recorded = self._journal.recorded
+        is_returned = attachment_key((wait.name, wait.ordinal), Role.RESTART, 0) in recorded
+        is_set_aside = (wait.name, wait.ordinal + WAIT_ORDINAL_STRIDE) in recorded
+        is_leftover = wait.ordinal % WAIT_ORDINAL_STRIDE in self.leftovers.get(wait.name, ())
+        if is_returned or is_set_aside or is_leftover or self._is_in_detour(wait):
+            return False
+        if self._journal.may_diverge() and not (self._caught_up and precedes(self._caught_up, wait)):
+            return False  # An earlier attempt may have received it on another path.
+        # A re-run need not enter a step or a group that has ended, whether it succeeded or not.
+        return not any(
+            outer in recorded or outer[1] < self._ordinals.get(outer[0], 0)
+            for outer, _ in roles.enclosing_calls(path)
+        )
 
     def _hold_back(self, reason: str, otherwise: str, role: Role = Role.STEP) -> NoReturn:
         """Hold back code that does not fit. ``otherwise`` is the effect of a waiver."""
