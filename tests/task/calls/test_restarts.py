@@ -10,7 +10,6 @@ from flowfabric import (
     Fatal,
     FlowFabric,
     ReceivedSignal,
-    RequestUnanswered,
     RunFailed,
     SignalTimeout,
     SyncTask,
@@ -107,14 +106,14 @@ async def test_a_round_stores_its_state_and_keeps_the_lock(ff, sim, states):
 
 
 @pytest.mark.slow
-async def test_a_reply_is_kept_for_one_further_round_and_its_key_for_another_day(ff, sim):
+async def test_a_reply_is_given_while_its_key_is_known(ff, sim):
     run = await ff.submit("chat", [])
     for _ in range(2):
         assert await run.ask("say", "a", idempotency_key="a") == 0
         await sim.advance(3 * DAY)
     assert await asyncio.gather(*(run.ask("say", "b") for _ in range(5))) == [1, 2, 3, 4, 5]
-    with pytest.raises(RequestUnanswered, match="restarted"):
-        await run.ask("say", "a", idempotency_key="a")
+    await sim.advance(DAY - 60)
+    assert await run.ask("say", "a", idempotency_key="a") == 0
     await sim.advance(2 * DAY)
     assert await run.ask("say", "a", idempotency_key="a") == 6
 

@@ -90,8 +90,13 @@ def _forget_signals(work: Work, execution: Execution, signals: list[Signal]) -> 
         else:
             work.remove(signal)
             done.append(signal)
+    # An earlier batch may have swept the reply, which its key must not outlast.
+    left_ms = {reply.signal_id: reply.forget_at - work.now for reply in replies if reply and reply.forget_at}
     linger_ms = {
-        one.signal_id.encode(): 0 if is_discarded(work, execution, one) else LINGER_MS for one in done
+        one.signal_id.encode(): 0
+        if is_discarded(work, execution, one)
+        else left_ms.get(one.signal_id, LINGER_MS)
+        for one in done
     }
     for dedup in work.read_all(Dedup, [name for one in done for name in dedup_identities(execution, one)]):
         if dedup is not None and dedup.value in linger_ms:

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric import errors
 from flowfabric.contracts.replies import AwaitedValue, ReplyState, ReplyView
 from flowfabric.core.records import Execution, Notes, Reply, key_for
 from flowfabric.core.state import is_terminal
@@ -35,18 +34,6 @@ def answer_request(work: Work, execution: Execution, signal_id: str, answer: Rep
         reply.answered_at, reply.is_declined = work.now, answer.state is ReplyState.DECLINED
         reply.waiters_due_at = work.now if execution.has_value_waiters else None
         reply.last_round = execution.restart_count + 1
-
-
-def require_kept_reply(work: Work, execution: Execution, signal_id: str) -> None:
-    """Raise ``RequestUnanswered`` if a request was answered before the previous round."""
-    reply = work.read(Reply, f"{execution.execution_id}/{signal_id}") if execution.restart_count else None
-    if reply is not None and 0 < reply.last_round < execution.restart_count:
-        raise errors.RequestUnanswered(
-            "The request was answered, but the run has restarted twice since, so its reply is no longer "
-            "kept. Use another idempotency key only if the request should be handled again.",
-            execution_id=execution.execution_id,
-            signal_id=signal_id,
-        )
 
 
 def reply_view(execution: Execution, reply: Reply | None) -> ReplyView:

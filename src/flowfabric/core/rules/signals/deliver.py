@@ -76,7 +76,7 @@ from flowfabric.core.rules.shared.mailbox import (
 )
 from flowfabric.core.rules.shared.mailbox_pages import append_signal, count_by_name
 from flowfabric.core.rules.shared.operator_log import log_action
-from flowfabric.core.rules.shared.replies import open_request, require_kept_reply
+from flowfabric.core.rules.shared.replies import open_request
 from flowfabric.core.rules.shared.transitions import publish
 from flowfabric.core.rules.signals.approvals import (
     count_vote,
@@ -237,8 +237,6 @@ def send_signal(work: Work, args: SendSignalArgs) -> DeliverSignalResult:
         _free_discarded_key(work, execution, f"{sender_dedup_scope(sender)}/{args.idempotency_key}")
     earlier = received_before(work, args.execution_id, sender, incoming)
     if earlier is not None:
-        if earlier != args.signal_id and args.signal_category == REQUEST_CATEGORY:
-            require_kept_reply(work, execution, earlier)
         return SignalDuplicate(existing_signal_id=earlier)
     if is_terminal(execution):
         is_request = args.signal_category == REQUEST_CATEGORY
