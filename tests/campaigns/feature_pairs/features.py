@@ -128,6 +128,18 @@ async def caught_failure(task, world):
 
 
 @feature
+async def shielded_steps(task, world):
+    async def book():
+        await task.sleep(HOUR)
+        return world.effect("room")
+
+    careful = task.with_options(shield=True)
+    seat = await careful.step("berth", world.effect, "berth")
+    await world.on_rollback("berth")
+    return [seat, await careful.step("room", book)]
+
+
+@feature
 async def compensation(task, world):
     seats = []
     for seat in ("seat 1", "seat 2"):
@@ -228,6 +240,11 @@ async def map_of_function(task, world):
 @feature(outlives_failures=True)
 async def race(task, world):
     return await task.race(after_sleep(task, world, "lapse", YEAR), after_signal(task, world, "offer"))
+
+
+@feature
+async def race_that_fails_fast(task, world):
+    return await task.race(task.wait_for_signal(NEVER), after_signal(task, world, "bid"), fail_fast=True)
 
 
 @feature(outlives_failures=True)

@@ -46,8 +46,8 @@ class PlainTask(Awaitable):
     async def gather(self, *branches):
         return _in_threads(lambda functions: self.blocking.gather(*functions), branches)
 
-    async def race(self, *branches):
-        return _in_threads(lambda functions: self.blocking.race(*functions), branches)
+    async def race(self, *branches, **options):
+        return _in_threads(lambda functions: self.blocking.race(*functions, **options), branches)
 
     async def quorum(self, k, branches):
         return _in_threads(partial(self.blocking.quorum, k), branches)

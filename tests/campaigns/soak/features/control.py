@@ -5,7 +5,7 @@ import itertools
 
 from flowfabric import Fatal, Task, errors
 from flowfabric.contracts import PauseExecutionArgs, UnpauseExecutionArgs
-from tests.campaigns.soak.app import Job, ff, handler, step, trying
+from tests.campaigns.soak.app import Job, ff, handler, record, step, trying
 from tests.campaigns.soak.cases import KEPT, feature
 from tests.campaigns.soak.tries import check_held, in_lease_order
 
@@ -48,6 +48,35 @@ async def compensations(case):
         await case.until(run.state, lambda state: state == "suspended")
         await case.call(run.cancel)
     await case.ends_as(run, end)
+
+
+@handler()
+async def careful(task: Task, job: Job) -> None:
+    async def work(name: str) -> None:
+        with trying(task, name, 1):
+            await task.note(is_booking=True)
+            await asyncio.sleep(1)
+
+    record(task, "entered", attempt=task.attempt)
+    await task.with_options(shield=True).step("flight", work, "flight")
+    await task.on_rollback("undo flight", work, "undo flight")
+    await task.wait_for_signal("never")
+
+
+def check_shield(entries):
+    """A shield does not cover a lost lease, after which the rollback runs in a later attempt."""
+    is_booked = entries.where("ended", step="flight", succeeded=True)
+    is_disturbed = any(one.attempt for one in entries.where("entered"))
+    if is_booked and not (is_disturbed or entries.where("ended", step="undo flight", succeeded=True)):
+        yield "lost", "the shielded step has succeeded, and was not undone"
+
+
+@feature(check=check_shield)
+async def shielded_steps(case):
+    run = await case.submit(careful)
+    await case.until(run.notes, bool)
+    await case.call(run.cancel)
+    await case.ends_as(run, "cancelled")
 
 
 @handler()
