@@ -30,7 +30,7 @@ class Code(Enum):
     SLOT_KEPT = "A waiting run has kept its slot for ten seconds, only for tasks that are in no step."
     TASK_DUPLICATED = "A re-run starts an asyncio task whose predecessor is still running."
     RACE_HIDES_FAILURE = "A race waits for a signal without a timeout, and its other branches have failed."
-    ITEM_REPEATED = "A retry may run a further item of the failed step again, because its values differ."
+    ITEM_REPEATED = "A retry has run a further item of the failed step again, because its values differ."
     OPTIONS_IGNORED = "`with_options` is used for a child, a wait or a group, which ignore it."
     STEP_SKIPPED = "A new call runs although the code has not reached a recorded step."
     STEPS_UNREACHED = "A run completes without having reached some recorded steps."

@@ -124,3 +124,26 @@ async def test_a_retry_that_repeats_further_items_is_reported(ff, sim, name, is_
     await (await ff.submit(bill)).result()
     assert "".join(effects) == billed
     assert [one.code for one in sim.warnings].count("item_repeated") == is_counting
+
+
+async def test_a_retry_that_reuses_every_item_after_a_new_one_is_not_reported(ff, sim):
+    outages = [ConnectionError()]
+
+    def send(customer: str, page: int) -> None:
+        if outages:
+            raise outages.pop()
+
+    @ff.handler(retries=1)
+    async def mail(task: Task) -> None:
+        errors = []
+        for customer in "abc":
+            try:
+                for page in range(2):
+                    await task.step("send", send, customer, page)
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    await (await ff.submit(mail)).result()
+    assert sim.warnings == []

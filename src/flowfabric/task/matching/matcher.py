@@ -171,6 +171,11 @@ class Matcher:
         """Store the calls that have followed the failure."""
         await self._retries.end_attempt(ending)
 
+    def warn_of_repeated_items(self) -> None:
+        """Report the items that a retry has run again, once the handler has ended or is suspended."""
+        if self._markers and isinstance(self._retries, Retries):
+            self._retries.warn_of_repeated_items()
+
     def rewind(self, names: set[str]) -> None:
         """Prepare these names for the next try of a step."""
         self._retries.rewind(names)

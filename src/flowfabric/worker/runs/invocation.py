@@ -237,6 +237,9 @@ class Invocation:
             self._warn_of_skipped_clause(run, error)
             await self._end_steps(runtime, error)
             raise
+        finally:
+            if not is_new:
+                runtime.matcher.warn_of_repeated_items()
         if not self.leased.lease.is_continued_later:
             # A re-run does not repeat the calls of asyncio tasks that outlive the handler.
             run.run_calls = None

@@ -78,6 +78,8 @@ class Retries:
         self._made_names: set[str] = set()
         self._large: dict[int, LargeValues] = defaultdict(dict)
         self._failed_kinds: set[int | str] = set()
+        self._changed: dict[str, tuple[Leftover, list[LineIndex]]] = {}
+        """For each name, the first call that runs although the name has a free leftover."""
 
     def use_rehearsal(self, rehearsal: Rehearsal) -> None:
         """Measure for a rehearsal if this run is one, or else take its result."""
@@ -154,7 +156,7 @@ class Retries:
         if match is None:
             key, has_changed = call.key, self._chooser.may_repeat(call, lines)
             if has_changed and repetition is Repetition.HARMFUL and not journal.repeats_failures:
-                self._warn_of_repeated_item(call, lines)
+                self._changed.setdefault(call.use[0], (call, lines))
         else:
             key = match.leftover.key
             has_changed = call.values[0] != match.leftover.values[0] or UNKNOWN in call.values[0]
@@ -173,21 +175,22 @@ class Retries:
             self._store_before_next_call(journal.log_of(request.branch))
         return key
 
-    def _warn_of_repeated_item(self, call: Leftover, lines: list[LineIndex]) -> None:
-        """Warn if a call runs although a further item of the failed call has a result that is still free."""
+    def warn_of_repeated_items(self) -> None:
+        """Warn of changed calls if the run ends without having reused a further item's result."""
         journal = self._journal
-        items = (one for own in lines for one in own.all.members if one.is_item and one.kind == call.kind)
-        if any(one.key in journal.recorded and one.key not in self._log.choices for one in items):
-            warn(
-                logging.getLogger("flowfabric.worker"),
-                Code.ITEM_REPEATED,
-                f"the retry of {journal.claim.execution_id} runs {journal.shown((call.key[0], 0))} with "
-                "other values than the failed attempt, so an item that had succeeded may run again",
-                Rule.RETRIES.advice(
-                    "Give the step retries of its own, or pass no values that depend on earlier items"
-                ),
-                place=str(call.site),
-            )
+        for name, (call, lines) in self._changed.items():
+            items = (one for own in lines for one in own.all.members if one.is_item and one.kind == call.kind)
+            if any(one.key in journal.recorded and one.key not in self._log.choices for one in items):
+                warn(
+                    logging.getLogger("flowfabric.worker"),
+                    Code.ITEM_REPEATED,
+                    f"the retry of {journal.claim.execution_id} has run {journal.shown((name, 0))} with "
+                    "other values than the failed attempt, so an item may have run twice",
+                    Rule.RETRIES.advice(
+                        "Give the step retries of its own, or pass no values that depend on earlier items"
+                    ),
+                    place=str(call.site),
+                )
 
     def _compare_with_failure(self, key: JournalKey, call: Leftover) -> None:
         """Measure a failed call against its repetition, for the further items of its loop.
