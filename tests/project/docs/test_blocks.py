@@ -20,6 +20,7 @@ import pytest
 
 from flowfabric.cli.parser import parse_arguments
 from flowfabric.client.flow_documents import read_flow
+from flowfabric.util.warning_codes import Code
 from tests.project.docs.pages import PAGES, blocks, name_of
 from tests.project.tree import ROOT
 
@@ -97,10 +98,15 @@ def with_needs(page):
     return pytest.param(page, marks=[marker for sign, marker in needs.items() if re.search(sign, code)])
 
 
+SHOWN_MISTAKES = {"docs/how-it-works.md": {"step_skipped"}, "docs/values.md": {"step_type_lost"}}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [with_needs(page) for page in PAGES if blocks(page, "python")], ids=name_of)
-async def test_the_python_of_a_page_runs(page, run_page):
+async def test_the_python_of_a_page_runs(page, run_page, caplog):
     await run_page(page)
+    warned = {str(code) for code in Code if f"[{code}]" in caplog.text} - {"storage_unsafe"}
+    assert warned == SHOWN_MISTAKES.get(name_of(page), set()), caplog.text
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if any(calls_of_the_command(page))], ids=name_of)

@@ -15,6 +15,7 @@ from importlib.resources import files
 import httpx
 import pytest
 
+from flowfabric.util.warning_codes import Code
 from tests.project.tree import ROOT
 from tests.support import postgres, valkey
 from tests.support.ports import free_port
@@ -109,10 +110,12 @@ def start(tmp_path):
 
 @pytest.mark.subprocess
 @pytest.mark.parametrize(("program", "store"), sorted(CASES))
-def test_an_example_prints_its_expected_output(program, store, start):
+def test_an_example_prints_its_expected_output(program, store, start, capfd):
     process = start(program, store)
     printed, _ = process.communicate(timeout=100)
     assert [line.rstrip() for line in printed.splitlines()] == PRINTS[program]
+    logged = capfd.readouterr().err
+    assert {code for code in Code if f"[{code}]" in logged} <= {Code.STORAGE_UNSAFE}, logged
     assert process.returncode == 0
 
 
