@@ -128,7 +128,7 @@ def test_every_shared_setting_is_tested_here_or_belongs_to_long_running_commands
         "failed_retention",
         "waitpoint_hmac_secret",
     }
-    of_processes = {"log_format", "log_level", "traces", "metrics_listen"}
+    of_processes = {"log_format", "log_level", "traces", "metrics_listen", "ignore_warnings"}
     assert {setting.name for setting in COMMON} == tested | of_processes
 
 

@@ -303,6 +303,7 @@ SITUATIONS = {
     "on_end": asleep(MINUTE, **fixed_result()),
     "failed in on_end": ended(TerminalOutcome.FAILED, **FAILED, **fixed_result()),
     "a rollback": leased(**rollback()),
+    "a rollback behind a shielded step": leased(lease={"shielded_steps": ("book",)}, **rollback()),
     "a rollback that sleeps": asleep(MINUTE, **rollback()),
     "a rollback of children": blocked(
         BlockerKind.CHILDREN,

@@ -465,7 +465,7 @@ async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it
         await {"handler": lambda call: call, "member": task.gather, "task": asyncio.gather}[place](ship())
 
     view = await (await ff.submit(order)).wait()
-    assert (view.failure_category, done) == ("rollback_failed", ["packed"])
+    assert (view.failure_category, done) == ("", ["packed"])
 
 
 @everywhere

@@ -452,9 +452,7 @@ async def test_a_compensation_has_the_retries_that_it_was_given(ff, sim, did, op
 
 
 @pytest.mark.parametrize("is_before_try", [False, True])
-async def test_a_compensation_that_only_an_earlier_attempt_reaches_is_reported_with_a_remedy(
-    ff, agency, is_before_try
-):
+async def test_a_compensation_that_only_an_earlier_attempt_reaches_runs(ff, agency, is_before_try):
     @ff.handler(retries=1)
     async def order(task: Task):
         if is_before_try:
@@ -470,11 +468,8 @@ async def test_a_compensation_that_only_an_earlier_attempt_reaches_is_reported_w
 
     async with simulate(ff):
         view = await (await ff.submit(order)).wait()
-    assert str(agency) == ("+hold -hold" if is_before_try else "+hold")
-    assert (view.failure_category == "rollback_failed") is not is_before_try
-    assert (
-        "by hand, and move the on_rollback or on_end before the try" in view.failure_reason
-    ) is not is_before_try
+    assert str(agency) == "+hold -hold"
+    assert view.failure_category != "rollback_failed"
 
 
 async def test_a_compensation_sees_later_changes_to_its_arguments(ff, agency):
