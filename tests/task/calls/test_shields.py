@@ -227,3 +227,13 @@ async def test_so_is_one_whose_thread_outlasts_the_handler(ff, sim, caplog, hand
     await asyncio.sleep(0.01)
     answer.set()
     assert [one.code for one in await until(lambda: sim.warnings, timeout_s=10)] == ["step_after_end"]
+
+
+@pytest.mark.realtime
+async def test_a_sleep_that_ends_during_the_step_does_not_stall_the_rollback(ff, airline):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await task.gather(airline.book(task, "slow"), task.sleep(0.3))
+
+    async with ff, ff.worker(), asyncio.timeout(20):
+        assert await airline.cancel(await ff.submit(trip), lambda: asyncio.sleep(0.6)) == "+slow -slow"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.journal import FORMAT_4
+from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import Role
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.waits import Wait
@@ -45,5 +46,8 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
             call.new = journal_key, Role.SLEEP
         correction = runtime.matcher.correction
         wake_at = entry.wake_at or 0 if correction is None else correction.wake_at(entry, duration_ms)
-        await runtime.sleep_until(wake_at)
+        # A rollback's clock stops at its request, but the handler may have seen the sleep end after that.
+        has_ended = call.listed is not None and not call.listed.flags & (Flag.CANCELLED | Flag.HINT)
+        if not (has_ended and journal.compensations.replaying()):
+            await runtime.sleep_until(wake_at)
         call.ended_at(wake_at)
