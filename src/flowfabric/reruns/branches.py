@@ -113,13 +113,14 @@ class Try(CancelScope):
         has_ended: whether the step's function has returned, failed or been abandoned.
         is_cut_short: whether a call in this try was refused by the lease, or by a scope around the step.
         has_deadline: whether the step has a deadline, which cancels the children that it waits for.
-        is_shielded: whether a cancellation of the run waits for this try.
+        shielded_task: the asyncio task of this try, if a cancellation of the run waits for it.
+        open_waits: the number of waits in such a try.
         timeout: the ``StepTimeout`` that outlasts suspensions, while a try with a timeout runs.
     """
 
-    in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = is_shielded = (
-        False
-    )
+    in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
+    shielded_task: asyncio.Task[Any] | None = None
+    open_waits = 0
     timeout: Any = None
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:

@@ -194,8 +194,11 @@ def _watch_limits(lease: Lease, passed_s: float | None) -> None:
     claim, limits = lease.claim, []
     if claim.attempt_timeout_at is not None and lease.pool_wait is not None:
         limits.append((claim.attempt_timeout_at + lease.pool_wait.total_ms, Stop.ATTEMPT_TIMEOUT))
-    if claim.execution_deadline_at is not None:
+    # During a shielded step, the deadline is left to the store's timer, which acts like a cancellation.
+    if claim.execution_deadline_at is not None and not lease.shields:
         limits.append((claim.execution_deadline_at, Stop.EXECUTION_DEADLINE))
+    if not limits:
+        return
     instant, reason = min(limits)
     limit_s = _seconds_until(claim, instant)
     if passed_s is not None and limit_s <= passed_s:

@@ -4,9 +4,12 @@ import asyncio
 import threading
 
 import pytest
+from sqlalchemy import NullPool, create_engine
+from sqlalchemy.orm import sessionmaker
 
 from flowfabric import SyncTask, Task
 from flowfabric.contracts.explaining import ExplainExecutionArgs
+from flowfabric.integrations.sqlalchemy import once, step_table
 from tests.support.polling import until
 from tests.support.simulations import everywhere
 
@@ -84,6 +87,7 @@ CALLS = {
     "tags": lambda task: task.set_tags({"shop.half": "yes"}),
     "progress": lambda task: task.progress(50),
     "emit": lambda task: task.emit("half"),
+    "detached child": lambda task: task.submit("unknown", detach=True),
     "usage": lambda task: task.report_usage(tokens=1),
 }
 WAITS = {
@@ -237,3 +241,78 @@ async def test_a_sleep_that_ends_during_the_step_does_not_stall_the_rollback(ff,
 
     async with ff, ff.worker(), asyncio.timeout(20):
         assert await airline.cancel(await ff.submit(trip), lambda: asyncio.sleep(0.6)) == "+slow -slow"
+
+
+@pytest.mark.parametrize("lock", [asyncio.Lock, asyncio.Semaphore])
+async def test_a_step_that_needs_a_stopped_branchs_lock_is_not_waited_for(ff, sim, airline, lock):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        turn = lock()
+
+        async def hold():
+            async with turn:
+                await airline.book(task, "slow")
+                await airline.book(task, "never")
+
+        await task.gather(hold(), task.with_options(shield=True).step("queue", turn.acquire))
+
+    assert await airline.cancel(await ff.submit(trip)) == "+slow -slow"
+
+
+@pytest.mark.parametrize(("group", "effects"), [("race", "+a +slow -a"), ("gather", "+a +slow")])
+@pytest.mark.realtime
+async def test_a_wait_in_the_step_keeps_the_shield_only_while_another_branch_works(
+    ff, airline, group, effects
+):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        def both():
+            return getattr(task, group)(
+                task.step("inner", airline.reserve, "slow"), task.wait_for_signal("stop")
+            )
+
+        await airline.book(task, "a", both)
+
+    async with ff, ff.worker(), asyncio.timeout(20):
+        assert await airline.cancel(await ff.submit(trip), lambda: asyncio.sleep(0.3)) == effects
+
+
+@pytest.mark.realtime
+async def test_the_handlers_timeout_still_applies_after_the_deadline(ff, airline):
+    @ff.handler(deadline=0.5, timeout=1)
+    async def trip(task: Task) -> None:
+        await airline.book(task, "slow")
+
+    async with ff, ff.worker(), asyncio.timeout(20):
+        run = await ff.submit(trip)
+        await run.wait()
+        assert await run.state() == "expired"
+
+
+@pytest.mark.realtime
+async def test_a_sync_step_whose_branches_all_wait_is_not_waited_for(ff, airline):
+    @ff.handler
+    def trip(task: SyncTask) -> None:
+        def both():
+            task.gather(
+                lambda: task.step("inner", airline.reserve, "slow"), lambda: task.wait_for_signal("stop")
+            )
+
+        task.with_options(shield=True).step("both", both)
+
+    async with ff, ff.worker(), asyncio.timeout(20):
+        assert await airline.cancel(await ff.submit(trip), lambda: asyncio.sleep(0.3)) == "+slow"
+
+
+async def test_a_shielded_database_step_commits_after_the_cancellation_and_is_undone(
+    ff, sim, airline, tmp_path
+):
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
+    step_table.create(engine)
+
+    @ff.handler
+    async def trip(task: Task) -> None:
+        insert = once(task, sessionmaker(engine), lambda _: airline.log.append("+row"))
+        await airline.book(task, "slow", lambda: task.step("insert", asyncio.to_thread, insert))
+
+    assert await airline.cancel(await ff.submit(trip)) == "+slow +row -slow"

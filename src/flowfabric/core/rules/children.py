@@ -127,7 +127,7 @@ def submit_children(work: Work, args: SubmitChildrenArgs) -> SubmitChildrenResul
         BudgetNotFound, QuotaPolicyNotFound: see ``add_execution``.
     """
     parent = work.execution(args.execution_id)
-    fenced(work, parent, args.fence, attempt_index=args.attempt_index)
+    fenced(work, parent, args.fence, attempt_index=args.attempt_index, serves_step=args.detach)
     entry = _recorded_group(work, parent, args) or _open_group(work, work.edit(parent), args)
     group = child_group(work, parent, entry.group)
     if _submit_from(parent, group, resumes=args.resumes) != args.offset:

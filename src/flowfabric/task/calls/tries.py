@@ -131,8 +131,8 @@ class Tries:
             if self._options.deadline_ms is not None:
                 await self._check_deadline(self._options.deadline_ms, function)
             if self._options.shield and journal.claim.rollback is None:
-                self._try.is_shielded = True
-                await journal.leased.shield(self._journal_key)
+                self._try.shielded_task = self._call.task
+                await journal.leased.shield(self._try, journal.run)
                 journal.require_unstopped(self._call.branch)
             gate = Gate(journal.run, self._call.task)
             try:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -38,8 +39,9 @@ from flowfabric.core.journal.roles import INTERRUPTION_NAME, Role
 from flowfabric.core.topics import children_topic, ended_topic, execution_topic, value_topic
 from flowfabric.engine.ids import new_suspension_id
 from flowfabric.engine.notifications.topics import FOREIGN
+from flowfabric.errors import LeaseRevoked
 from flowfabric.reruns.awaits import Join, State
-from flowfabric.reruns.branches import Member, Try, current_cancel_scopes, current_tries
+from flowfabric.reruns.branches import Branch, Member, Try, current_cancel_scopes, current_tries
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
@@ -196,8 +198,11 @@ class Waits:
         if not wait.needs_store:
             wait.mark_pending()
         self._start_attending()
-        if self._leased.lease.shields:
-            self._leased.lease.shields.uncover_caller()
+        shielded = [one for one in current_tries() if one.shielded_task is not None]
+        for one in shielded:
+            one.open_waits += 1
+        if (shields := self._leased.lease.shields) and not _has_siblings_in_step(wait.call.branch):
+            shields.uncover_caller()
         try:
             outcome = await wait.over
         finally:
@@ -205,11 +210,13 @@ class Waits:
             self._run.waiting.subtract(wait.call.branch.gate)
             self._waits.pop(wait, None)
             wait.call.is_waiting = False
+            for one in shielded:
+                one.open_waits -= 1
         if self._run.has_lent:
             await self._run.keep_slot()
-        for one in current_tries():
-            if one.is_shielded and not (one.has_ended or any(one in other.tries for other in self._waits)):
-                await self._leased.shield(one.journal_key)
+        for one in shielded:
+            if not one.has_ended:
+                await self._leased.shield(one, self._run)
         return outcome
 
     def resume(self) -> None:
@@ -248,9 +255,21 @@ class Waits:
                     if not self._is_kept:
                         self.leave()
                     return
+                except LeaseRevoked:
+                    pause_s = await self._outlast_shields()
                 except Exception as error:  # noqa: BLE001 - the error is re-raised in the waiting calls
                     pause_s = self._refuse(error)
                 await (subscription.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
+
+    async def _outlast_shields(self) -> float:
+        """Leave the waits open for a while, because a rollback is waiting for shielded steps."""
+        assert self._leased.lease.shields is not None
+        for wait in self._waits:
+            wait.mark_pending()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                await self._leased.lease.shields.until_ended()
+        return 0.0
 
     def pending(self) -> list[Wait]:
         """Return the waits that are not over."""
@@ -575,6 +594,11 @@ class Waits:
             self._run.leave(ExecutionSuspendedInterrupt())
         for gate in list(self._journal.logs):
             gate.close()
+
+
+def _has_siblings_in_step(branch: Branch) -> bool:
+    """Return whether a step around a branch has other branches, which may work while this one waits."""
+    return any(one.is_in_step and one.gate and one.gate.code.branches for one in branch.lineage())
 
 
 def _topics_of(waits: Iterable[Wait], execution_id: str) -> Iterator[str]:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from flowfabric.core.journal.roles import JournalKey
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.observability.log_policy import LogPolicy
-    from flowfabric.reruns.branches import Branch
+    from flowfabric.reruns.branches import Branch, BranchingRun, Try
     from flowfabric.task.leases.outages import Outage
 
 R = TypeVar("R")
@@ -136,8 +136,9 @@ class LeasedEngine:
             shields = self.lease.shields
             if shields and self.lease.phase is not Phase.RELEASING and "awaits_rollback" in error.details:
                 self.lease.note_stop(Stop.ROLLBACK)
-                if not isinstance(command, SuspendBranchesArgs):  # That one is sent for all branches.
-                    shields.uncover_caller()
+                if isinstance(command, SuspendBranchesArgs):
+                    raise  # `Waits` has sent it for all branches, and holds a lock that those steps may need.
+                shields.uncover_caller()
                 await shields.until_ended()
             self.lease.refuse_command(error)
             raise LeaseLostInterrupt(str(error)) from error
@@ -146,15 +147,15 @@ class LeasedEngine:
                 writes.end(write, outcome)
         return outcome
 
-    async def shield(self, journal_key: JournalKey) -> None:
+    async def shield(self, step: Try, run: BranchingRun) -> None:
         """Make a cancellation wait for a step's try, or raise if the run is ending already."""
         lease = self.lease
         if lease.shields is None:
-            lease.shields, lease.has_compensations = Shields(), True
+            lease.shields, lease.has_compensations = Shields(run), True
         if not lease.shields.cover_caller:
-            await self.execute(replace(lease.renewal(), starts_shielded_step=journal_key[0]))
+            await self.execute(replace(lease.renewal(), starts_shielded_step=step.journal_key[0]))
         lease.require_call()
-        lease.shields.add(journal_key)
+        lease.shields.add(step)
 
     def unshield(self, journal_key: JournalKey | None) -> None:
         """Let a cancellation go on, because a try has failed or is recorded."""

@@ -293,8 +293,6 @@ class Lease:
 
     def stop(self, reason: Stop) -> None:
         """Record a reason to stop, and cancel the handler unless an earlier stop has done so."""
-        if reason is Stop.EXECUTION_DEADLINE and self.shields:
-            return  # The store's own timer ends the run, as a cancellation would.
         self.note_stop(reason)
         if self.task is not None and not self.cancellations:
             if self.phase is not Phase.SUSPENDED:

@@ -3,22 +3,27 @@
 - The store hears of each shielded try before it starts, and refuses it if the run is ending.
 - While one runs, the lease is renewed even if a rollback is pending, and its state hides that stop. Code
   outside shielded steps blocks at its next call, because unwinding it could cancel them.
-- A try loses its shield while it waits.
+- A try loses its shield while all of it waits, or if it needs a lock that such a blocked branch holds.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextvars import Context
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX
-from flowfabric.reruns.branches import current_tries
+from flowfabric.reruns.awaits import State, awaited_lock, held_locks
+from flowfabric.reruns.branches import BranchingRun, Try, current_tries
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.core.journal.roles import JournalKey
+
+CHECK_S: Final = 0.1
+"""How often the steps are checked for waits, while other code is blocked behind them."""
 
 
 class Shields:
@@ -29,9 +34,12 @@ class Shields:
     """
 
     deferred_stop: Callable[[], None] | None = None
+    _is_checking = _were_waiting = False
 
-    def __init__(self) -> None:
-        self._running: dict[JournalKey, None] = {}
+    def __init__(self, run: BranchingRun) -> None:
+        self._running: dict[JournalKey, Try] = {}
+        self._run = run
+        self._blocked: set[asyncio.Task[Any]] = set()
         self._ended = asyncio.Event()
 
     def __bool__(self) -> bool:
@@ -47,10 +55,11 @@ class Shields:
         """Whether the calling code is inside a running shielded step."""
         return any(one.journal_key in self._running for one in current_tries())
 
-    def add(self, journal_key: JournalKey) -> None:
+    def add(self, step: Try) -> None:
         """Note that a try is starting, or continues after a wait."""
-        self._running[journal_key] = None
-        self._ended.clear()
+        if not step.has_ended:  # Another of its branches may have ended it while the store was asked.
+            self._running[step.journal_key] = step
+            self._ended.clear()
 
     def remove(self, journal_key: JournalKey) -> None:
         """Note that a step is recorded, has failed or waits."""
@@ -67,5 +76,36 @@ class Shields:
 
     async def until_ended(self) -> None:
         """Wait until no shielded step is running."""
-        while self._running:
-            await self._ended.wait()
+        task = asyncio.current_task()
+        assert task is not None
+        if not self._is_checking:
+            self._is_checking = True
+            self._run.loop.call_soon(self._remove_waiting, context=Context())
+        self._blocked.add(task)
+        try:
+            while self._running:
+                await self._ended.wait()
+        finally:
+            self._blocked.discard(task)
+
+    def _remove_waiting(self) -> None:
+        """Remove the steps once none can go on, because the code that they wait for is blocked too."""
+        run = self._run
+        idle = {task for task in (run.task, *run.own_branches()) if run.state_of(task) is State.IDLE}
+        held = held_locks(idle | self._blocked)
+        steps = {step: step.shielded_task for step in self._running.values() if step.shielded_task}
+        at_locks = {task for task in steps.values() if id(awaited_lock(task)) in held}
+        are_waiting = all(
+            task in at_locks
+            or (step.open_waits and run.state_of(task) is State.IDLE and not run.has_busy_steps(within=step))
+            for step, task in steps.items()
+        )
+        # A single look may fall between the end of a branch and the wake-up of its group.
+        if are_waiting and self._were_waiting:
+            for task in at_locks - {run.task}:
+                task.cancel()  # It would get the lock when its holder unwinds, and then work unshielded.
+            for step in steps:
+                self.remove(step.journal_key)
+        self._is_checking, self._were_waiting = bool(self._running), are_waiting
+        if self._is_checking:
+            run.loop.call_later(CHECK_S, self._remove_waiting, context=Context())
