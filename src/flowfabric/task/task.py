@@ -365,8 +365,10 @@ class Task(Claimed):
                 Otherwise the first failure is raised, after the other branches' running steps have had up to
                 30 seconds to finish.
         """
-        self._check_options("gather", _FOR_GROUPS)
-        return await groups.gather(self._runtime, branches, return_exceptions=return_exceptions)
+        try:
+            return await groups.gather(self._runtime, branches, return_exceptions=return_exceptions)
+        finally:
+            self._check_options("gather", _FOR_GROUPS)
 
     @overload
     async def race(self, first: Awaitable[T], /, *, fail_fast: bool = False) -> T: ...
@@ -433,8 +435,10 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: all branches failed, without ``fail_fast``.
         """
-        self._check_options("race", _FOR_GROUPS)
-        winner: T = (await groups.quorum(self._runtime, "race", 1, branches, fail_fast=fail_fast))[0]
+        try:
+            winner: T = (await groups.quorum(self._runtime, "race", 1, branches, fail_fast=fail_fast))[0]
+        finally:
+            self._check_options("race", _FOR_GROUPS)
         return winner
 
     async def quorum(self, k: int, branches: Iterable[Awaitable[T]]) -> list[T]:
@@ -443,8 +447,10 @@ class Task(Claimed):
         Raises:
             ExceptionGroup: too many branches failed for ``k`` of them to succeed.
         """
-        self._check_options("quorum", _FOR_GROUPS)
-        return await groups.quorum(self._runtime, "quorum", k, groups.in_order(branches, "branches"))
+        try:
+            return await groups.quorum(self._runtime, "quorum", k, groups.in_order(branches, "branches"))
+        finally:
+            self._check_options("quorum", _FOR_GROUPS)
 
     @overload
     async def map(

@@ -44,7 +44,7 @@ class Code(Enum):
     COOKIE_NOT_RECORDED = "A response to `http_client` has set a cookie, which a re-run lacks."
 
     # Endings
-    STEP_AFTER_END = "A step has succeeded after its run had ended, so it is neither recorded nor undone."
+    STEP_AFTER_END = "A step has succeeded after its run was cancelled or had expired, and is not recorded."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."

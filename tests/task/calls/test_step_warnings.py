@@ -43,7 +43,8 @@ async def test_a_step_that_loses_a_class_is_named_once(ff, sim, value, change):
 async def test_the_steps_of_a_sync_handler_and_of_a_map_are_checked(ff, sim):
     @ff.handler
     def bill(task: SyncTask) -> None:
-        task.step("price", lambda: Decimal(1))
+        for _ in range(2):
+            task.step("price", asyncio.to_thread, lambda: Decimal(1))
         task.map(lambda row: Seat(row + 1), [1, 2])
 
     await (await ff.submit(bill)).result()
@@ -146,4 +147,17 @@ async def test_a_retry_that_reuses_every_item_after_a_new_one_is_not_reported(ff
             raise errors[0]
 
     await (await ff.submit(mail)).result()
+    assert sim.warnings == []
+
+
+async def test_a_copy_that_runs_the_steps_of_its_own_group_is_not_reported(ff, sim):
+    @ff.handler
+    async def fetch(task: Task) -> None:
+        async def one() -> None:
+            await task.step("fetch", int)
+
+        task = task.with_options(retries=3)
+        await task.gather(one(), one())
+
+    await (await ff.submit(fetch)).result()
     assert sim.warnings == []

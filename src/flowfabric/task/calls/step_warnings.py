@@ -23,7 +23,8 @@ def warn_of_lost_type(step: str, function: Callable[..., Any], returned: Any, de
     # A step's name may contain its item, so the function identifies the place, unless it only runs another.
     code = getattr(function, "__code__", None)
     is_runner = str(getattr(function, "__module__", "")).startswith("asyncio.")
-    place = step if code is None or is_runner else f"{code.co_filename}:{code.co_firstlineno}"
+    name = step.rpartition(" > ")[2].partition(" (use ")[0]
+    place = name if code is None or is_runner else f"{code.co_filename}:{code.co_firstlineno}"
     warn(
         log,
         Code.STEP_TYPE_LOST,
@@ -38,8 +39,8 @@ def warn_of_late_success(step: str) -> None:
     warn(
         log,
         Code.STEP_AFTER_END,
-        f"{step} has succeeded after the run had ended, so it is neither recorded nor undone",
-        "If it has an effect, undo that by hand, and give the step shield=True",
+        f"{step} has succeeded after the run was cancelled or had expired, so it is not recorded",
+        "Unless an earlier compensation covers its effect, undo that by hand, and give the step shield=True",
     )
 
 

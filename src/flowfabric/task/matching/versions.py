@@ -270,7 +270,8 @@ class JournalGuard:
         lease.hold_back(
             Rule.NAMES.cited(
                 f"task.restart would discard {signals} that the code has not reached, starting at {first}",
-                "Raise version=, and keep the old round under `if task.version`",
+                "Raise version=, and keep the old round under `if task.version`. If the code has not "
+                "changed, the round's length depends on a value that belongs in a step",
             ),
             if_waived="" if is_held_anyway else f"the run restarts, and loses {signals}",
         )

@@ -379,7 +379,7 @@ class Invocation:
                 log,
                 Code.STEPS_UNREACHED,
                 f"{claim.execution_id} is completing without having reached these recorded steps: "
-                f"{self._unreached_steps}. Their effects are not undone",
+                f"{self._unreached_steps}. Their effects are not undone, except by on_end",
                 Rule.CLEANUP.advice(
                     "To undo a step only when the run fails permanently, use task.on_rollback"
                 ),
