@@ -37,10 +37,10 @@ from flowfabric.task.calls import (
     children,
     groups,
     readings,
+    registrations,
     replies,
     reports,
     restarts,
-    rollback,
     signal_waits,
     sleeps,
     usage,
@@ -221,7 +221,7 @@ class Task(Claimed):
         Raises:
             InvalidInput: this method was called inside a step.
         """
-        await rollback.on_rollback(
+        await registrations.on_rollback(
             self._runtime, name, call_of("on_rollback", name, function, args, kwargs), self._options
         )
 
@@ -237,7 +237,7 @@ class Task(Claimed):
             InvalidInput: this method was called inside a step.
         """
         call = call_of("on_end", name, function, args, kwargs)
-        await rollback.on_rollback(self._runtime, name, call, self._options, is_on_end=True)
+        await registrations.on_rollback(self._runtime, name, call, self._options, is_on_end=True)
 
     @overload
     async def gather(

@@ -5,7 +5,7 @@ a kept journal can go on with it, and ``apply_submission`` stores it. Only the l
 
 The engine cannot run a handler's ``lock`` and ``quota_key`` functions. Unless the caller sends their results,
 it marks them as out of date, and the worker that claims the execution computes them before it calls the
-handler. That worker also compares the compensations; see ``task.calls.rollback``.
+handler. That worker also compares the compensations; see ``task.calls.registrations``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Registering compensations with ``on_rollback`` and ``on_end``, and executing them in a rollback.
+"""Executing compensations, in a rollback or after a success.
 
 Functions cannot be stored, so the journal records only that a compensation was registered, and when. To
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
@@ -14,10 +14,6 @@ The re-run may reach a compensation that is not stored: the handler stopped betw
 ``on_rollback``, or the code has changed. It is registered only if the re-run has also reached all stored
 compensations, because it may otherwise be one of those under a new name. For the same reason, a re-run of
 another version registers it only when its next new call has passed the check for skipped steps.
-
-A re-run takes a compensation's arguments from the present input. So each registration stores their digest,
-and after a correction the handler is held back unless it registers the earlier compensations unchanged.
-A rollback runs the unchanged ones, and fails for the others.
 """
 
 from __future__ import annotations
@@ -35,7 +31,6 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import asdict, replace
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY, CompleteExecutionArgs
-from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_5, CompensationState, JournalEntry
 from flowfabric.contracts.rollback import (
     ClaimCompensationArgs,
@@ -48,25 +43,18 @@ from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.projection import project
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.handlers.failures import Ending
-from flowfabric.reruns.branches import active_branch, begin_member, is_inside_step, recording
+from flowfabric.reruns.branches import active_branch, begin_member
 from flowfabric.reruns.calls import engine_code
-from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
-from flowfabric.task.calls.steps import require_recordable, run_step
-from flowfabric.task.journal.compensations import Compensation
+from flowfabric.reruns.sync.threads import run_branch_in_thread
+from flowfabric.task.calls.registrations import CHANGED, store_registrations
+from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.leases.lease import Phase
-from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.earlier_attempts import attempts_that_registered
-from flowfabric.task.matching.fingerprints import fingerprint_of_step
-from flowfabric.task.matching.format_4.bound_values import format_4_digest
 from flowfabric.task.stored_errors.exceptions import summary
-from flowfabric.util import arguments
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
-    from flowfabric.task.journal.gate_log import GateLog
-    from flowfabric.task.journal.step_options import StepOptions
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
@@ -85,111 +73,10 @@ The time is limited because the handler may hang at the point where it was origi
 """
 POLL_S: Final = 0.005
 
-CHANGED: Final = "would get other arguments than the step that it undoes ran with"
 MISSING_ADVICE: Final = (
     ". If the code has changed, restore it and replay the run with its journal. Otherwise undo the step by "
     "hand, and let the handler's path depend only on its input and the results of calls"
 )
-
-
-async def on_rollback(
-    runtime: Runtime,
-    name: str,
-    call: functools.partial[Any],
-    options: StepOptions,
-    *,
-    is_on_end: bool = False,
-) -> None:
-    """Implement ``on_rollback`` and ``on_end``. A branch that is being stopped may still call them."""
-    method = "on_end" if is_on_end else "on_rollback"
-    if is_inside_step():
-        raise arguments.refusal(
-            "name", name, f"{method} outside of steps: a recorded step does not run again"
-        )
-    journal = runtime.journal
-    compensations = journal.compensations
-    journal_key = journal.next_key(f"{method} {name}", fingerprint=fingerprint_of_step, arguments=call)
-    compensations.opening.update(() if compensations.is_past_opening else [journal_key])
-    is_digested = journal_key not in journal.recorded or journal_key in compensations.inherited
-    digest = bound_digest(call, runtime.sources) if is_digested else b""
-    async with journal.addable(journal_key, is_report=True) as journal_call:
-        if compensations.cut_groups is not None and compensations.cut_groups.precede(journal_call.branch):
-            compensations.doubtful[journal_key] = plain_text(name)
-        if (entry := journal.get(journal_key, Role.COMPENSATION)) is not None:
-            if journal_key in compensations.inherited:
-                if await _is_unchanged(runtime, entry.fingerprint, digest, call):
-                    compensations.inherited.remove(journal_key)
-                elif compensations.replay is None:
-                    runtime.leased.hold_back(
-                        f"{JOURNAL_MISFIT}: the compensation {name!r} {CHANGED}. {JOURNAL_REMEDY}"
-                    )
-            compensations.found[journal_key] = Compensation(name, journal.value_of(entry, int), options, call)
-            journal_call.ended_at(entry.recorded_at, is_wait=False)
-            return
-        if compensations.replay is not None and compensations.replay.is_stopped:
-            raise asyncio.CancelledError
-        require_recordable(runtime, journal_key, int)
-        follows_step = journal_call.branch.path in compensations.after_finished_step
-        runtime.leased.lease.require_write(
-            is_finished_work=follows_step and not journal_call.task.cancelling()
-        )
-        compensations.unstored[journal_key] = Compensation(name, 0, options, call, digest)
-        compensations.on_end.update([journal_key] if is_on_end else ())
-        if compensations.replay is not None:
-            return
-        register = functools.partial(_register, runtime, journal_call.log)
-        if journal.is_other_version and not compensations.is_caught_up and compensations.has_unreached:
-            compensations.before_new_call = register
-            return
-        await register()
-        if journal_call.is_cancel_requested:
-            raise asyncio.CancelledError
-
-
-async def _is_unchanged(runtime: Runtime, recorded: int, digest: bytes, call: functools.partial[Any]) -> bool:
-    """Return whether a compensation has the values with which it was registered."""
-    if recorded == await _fingerprint(runtime, digest):
-        return True
-    may_be_older = runtime.claim.journal_format < FORMAT_5
-    return may_be_older and recorded == await _fingerprint(runtime, format_4_digest(call, runtime.sources))
-
-
-async def _fingerprint(runtime: Runtime, digest: bytes) -> int:
-    """Return the number to store for a compensation's digest. It is keyed if the app's codecs hide values."""
-    if runtime.leased.hides_values:
-        digest = await runtime.leased.keyed_digest(digest)
-    return int.from_bytes(digest[:6])
-
-
-async def _register(runtime: Runtime, log: GateLog | None) -> None:
-    """Store the compensations that no run has registered, after the events that have led to them."""
-    journal, compensations = runtime.journal, runtime.journal.compensations
-    unstored, compensations.unstored, compensations.before_new_call = compensations.unstored, {}, None
-
-    async def store() -> None:
-        # During a hand-over, the events include its own cancellations, which a re-run must not repeat.
-        if runtime.leased.lease.phase is not Phase.HANDING_OVER:
-            await journal.save(log)
-        if runtime.claim.lock is not None:
-            await runtime.state.copy_to_journal()
-        for journal_key, new in unstored.items():
-            compensations.registered.add(journal_key)
-            number = compensations.count = compensations.count + 1
-            await journal.record_value(
-                journal_key,
-                Role.COMPENSATION,
-                number,
-                int,
-                compensation=CompensationState.REGISTERED,
-                fingerprint=await _fingerprint(runtime, new.digest),
-                is_on_end=journal_key in compensations.on_end,
-                is_finished_work=True,
-            )
-            compensations.found[journal_key] = new._replace(number=number)
-
-    runtime.leased.lease.has_compensations = True
-    with recording(), engine_code():
-        await uninterrupted(store())
 
 
 async def roll_back(
@@ -269,7 +156,7 @@ async def _run_compensations(
     missing = [key for key in unreached if _undo_key(runtime, key) not in journal.recorded]
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
-        await _register(runtime, journal.root_log)
+        await store_registrations(runtime, journal.root_log)
     signals = {
         one.signal_id for entry in journal.recorded.values() if not entry.timed_out for one in entry.signals
     }
