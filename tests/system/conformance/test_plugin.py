@@ -41,8 +41,12 @@ def test_an_unrelated_test_loads_only_the_plugin(pytestconfig):
         "flowfabric.testing",
         "flowfabric.testing.fixtures",
         "flowfabric.testing.plugin",
+        "flowfabric.testing.warning_summary",
         "flowfabric.util",
         "flowfabric.util.lazy",
+        "flowfabric.util.spelling",
+        "flowfabric.util.user_warnings",
+        "flowfabric.util.warning_codes",
     }
     assert sys.modules.keys().isdisjoint({"msgspec", "apsw", "asyncpg"})
 
