@@ -86,7 +86,7 @@ PER_RUN: Final = frozenset(
 
 
 def codes_named(names: Iterable[object]) -> frozenset[Code]:
-    """Return the codes with these names, or raise ``ValueError`` with what is expected."""
+    """Return the codes with these names. An unknown name raises ``ValueError`` with a valid example."""
     known, wanted = {str(code): code for code in Code}, list(map(str, names))
     for name in wanted:
         if name not in known:

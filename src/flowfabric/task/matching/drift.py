@@ -104,7 +104,7 @@ class Drift:
 
 
 def _possible_causes(arguments: Any) -> str:
-    """Describe what may differ in a call's arguments. Values are left out, because they may be secret."""
+    """Name the arguments' classes and default-factory fields, but no values, which may be secret."""
     values = list(arguments[:_VALUES_MAX]) if type(arguments) in (list, tuple) else [arguments]
     for value in values:
         inner: Any
