@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.exceptions import Fatal, Retry
     from flowfabric.handlers.failures import Ending, Failure
     from flowfabric.handlers.overlap import Batch, Debounce
+    from flowfabric.handlers.templates import Template
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
 
 __all__ = [
@@ -88,6 +89,7 @@ __all__ = [
     "SubmitOptions",
     "SyncTask",
     "Task",
+    "Template",
     "Transaction",
     "Update",
     "all_of",
@@ -115,6 +117,7 @@ if not TYPE_CHECKING:
         "handlers.dependencies",
         "handlers.carried",
         "handlers.overlap",
+        "handlers.templates",
         "handlers.failures",
         "client.runs",
         "client.bulk",

@@ -19,7 +19,7 @@ from flowfabric.core.payloads.input_bindings import (
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import BoundCall, input_name_of
-from flowfabric.handlers.key_functions import KeyFunction, submitted_lock
+from flowfabric.handlers.key_functions import is_computed, submitted_lock
 
 if TYPE_CHECKING:
     from flowfabric.contracts.runs import RunView
@@ -112,13 +112,13 @@ def lock_fields(lock: object, handler: Handler[..., Any] | None, value: Any, new
     if handler is not None:
         binding = current_binding(handler.parameters.signature, binding or UNBOUND, _input_of(new))
     encoded = new["input_payload"], new["payload_encoding"]
-    has_function = handler is not None and isinstance(handler.lock, KeyFunction)
+    has_function = handler is not None and handler.computes_lock
     fields: dict[str, Any] = {"lock": lock}
     if lock not in (None, ""):
         name = submitted_lock(
             lock, None if handler is None else handler.parameters, value, *encoded, binding=binding
         )
-        fields = {"lock": name or "", "has_computed_lock": callable(lock) or has_function}
+        fields = {"lock": name or "", "has_computed_lock": is_computed(lock) or has_function}
     if handler is not None and not fields["lock"]:
         # The run may keep its submitter's lock. If not, a worker calls the function again and reports errors.
         with suppress(Exception):

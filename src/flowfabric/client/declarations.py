@@ -38,6 +38,9 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     """The handler's retries, timeouts, budgets, quota and limits."""
     lock: str | None = None
     """The handler's lock, if its name is fixed."""
+    lock_template: str | None = None
+    """The text of the handler's lock, if that is a ``Template``."""
+    quota_key_template: str | None = None
     overlap: OverlapPolicy | None = None
     arguments_schema: dict[str, Any] = {}
     """The JSON Schema of the arguments by name, if ``input_schema`` describes only the first of them."""
@@ -83,6 +86,8 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
         capabilities=list(policy.required_capabilities),
         policy=None if rest == ExecutionPolicy() else rest,
         lock=declared.lock,
+        lock_template=declared.lock_template.text if declared.lock_template else None,
+        quota_key_template=declared.quota_key_template.text if declared.quota_key_template else None,
         overlap=declared.overlap,
         published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
         is_served=info.is_served,

@@ -16,8 +16,9 @@ from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy
 from flowfabric.handlers.carried import Carrier
 from flowfabric.handlers.error_conditions import TIMEOUT, error_conditions, retry_conditions
-from flowfabric.handlers.key_functions import lock_name
+from flowfabric.handlers.key_functions import is_computed, lock_name
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
+from flowfabric.handlers.templates import Template
 from flowfabric.util.arguments import refusal, require, require_known
 from flowfabric.util.constants import DEFAULT_LANE
 
@@ -67,13 +68,13 @@ class HandlerOptions(TypedDict, total=False):
     """The usage limits, by dimension, that apply to each run together with its children."""
     quota: str | None
     """The name of the quota policy that limits the rate and concurrency of the handler's runs."""
-    quota_key: Callable[..., str | int | UUID | None] | None
-    """A function that returns the quota key, such as a customer id, from the handler's arguments.
+    quota_key: Template | Callable[..., str | int | UUID | None] | None
+    """A ``Template`` or a function that gives the quota key, such as a customer id, from the arguments.
 
-    The quota's limits apply to each key separately. The function is called in the submitting process.
+    The quota's limits apply to each key separately. A function is called in the submitting process.
     """
-    lock: str | Callable[..., str | int | UUID | None] | None
-    """The name of a lock, or a function that returns it from the handler's arguments.
+    lock: str | Template | Callable[..., str | int | UUID | None] | None
+    """The name of a lock, or a ``Template`` or a function that gives it from the handler's arguments.
 
     Runs with the same lock hold it one at a time, in order, and share ``task.state``.
     """
@@ -204,11 +205,13 @@ class HandlerRegistry(Registering, Carrier):
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number of at least 1")
-        if quota_key is not None and not callable(quota_key):
+        if quota_key is not None and not is_computed(quota_key):
             raise refusal(
-                "quota_key", quota_key, "a function of the input, such as lambda order: order.customer"
+                "quota_key",
+                quota_key,
+                "a function of the input, such as lambda order: order.customer, or a Template",
             )
-        lock = given if callable(given := values.pop("lock")) else lock_name(given)
+        lock = given if is_computed(given := values.pop("lock")) else lock_name(given)
         overlap = overlap_policy(values.pop("overlap"))
         timing = None if schedule is None else timing_of(schedule, "schedule")
         retry_on = retry_conditions(values.pop("retry_on"))

@@ -47,6 +47,7 @@ from flowfabric.engine.ids import new_signal_id
 from flowfabric.engine.outages import reading_values
 from flowfabric.errors import RunCancelled, RunExpired, RunFailed, RunSkipped
 from flowfabric.handlers import BoundCall
+from flowfabric.handlers.templates import Template
 from flowfabric.reruns.branches import waiting_for_others
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import amounts, refusal, require
@@ -271,7 +272,7 @@ class Run(Generic[T]):
         keep_journal: bool = False,
         limits: Mapping[str, int] | None = None,
         input: Any = None,  # noqa: A002 - the name that submit uses
-        lock: str | Callable[..., str | int | UUID | None] | None = None,
+        lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
         quota_key: str | None = None,
         trust_journal: bool = False,
     ) -> None:
@@ -330,7 +331,7 @@ class Run(Generic[T]):
         step: str,
         *,
         input: Any = None,  # noqa: A002 - the name that submit uses
-        lock: str | Callable[..., str | int | UUID | None] | None = None,
+        lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
         quota_key: str | None = None,
         trust_journal: bool = False,
     ) -> Run[T]:

@@ -281,7 +281,7 @@ async def schedule_creation(
         submission=submission,
         delay_ms=delay_ms(delay) or 0,
         inherited=_inherited(options),
-        has_lock_function=not isinstance(handler, str) and not isinstance(handler.lock, (str, type(None))),
+        has_lock_function=not isinstance(handler, str) and handler.computes_lock,
     )
 
 

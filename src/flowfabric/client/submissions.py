@@ -42,9 +42,10 @@ from flowfabric.handlers import (
 )
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.default_fields import default_checksums, without_default_fields
-from flowfabric.handlers.key_functions import KeyFunction, lock_name, submitted_lock
+from flowfabric.handlers.key_functions import is_computed, lock_name, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.handlers.set_order import with_input_digest, with_sorted_sets
+from flowfabric.handlers.templates import Template
 from flowfabric.util import constants
 from flowfabric.util.arguments import (
     USE_BIND,
@@ -108,10 +109,10 @@ class SubmitOptions(TypedDict, total=False):
     quota_key: str | None
     """The key, such as a customer id, to which the quota's limits apply separately.
 
-    Defaults to the result of the handler's ``quota_key`` function.
+    Defaults to the result of the handler's ``quota_key``.
     """
-    lock: str | Callable[..., str | int | UUID | None] | None
-    """The name of the run's lock, or a function that returns it, replacing the handler's lock."""
+    lock: str | Template | Callable[..., str | int | UUID | None] | None
+    """The name of the run's lock, or a template or a function for it, replacing the handler's lock."""
     overlap: OverlapOption | None
     """The policy for unfinished runs with the same lock and handler, replacing the handler's ``overlap``."""
     on_failure: Handler[..., Any] | str | None
@@ -151,7 +152,7 @@ def require_options(options: SubmitOptions) -> None:
         kind, rule = _RULES.get(name, (object, ""))
         if value is not None and not isinstance(value, kind):
             raise refusal(name, value, rule)
-    if not callable(lock := options.get("lock")):
+    if not is_computed(lock := options.get("lock")):
         lock_name(lock)
     overlap_policy(options.get("overlap"))
     failure_hook(options.get("on_failure"))
@@ -216,7 +217,7 @@ class Submissions:
         declared_parts = parts_left_open(options.get("lane"), priority) if registered is None else ()
         tags, own_lock = self._tags(options), options.get("lock")
         has_computed_lock = own_lock is not None and (
-            callable(own_lock) or (registered is not None and isinstance(registered.lock, KeyFunction))
+            is_computed(own_lock) or (registered is not None and registered.computes_lock)
         )
 
         commands = []

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.ids import *
     from flowfabric.contracts.inputs import *
     from flowfabric.contracts.journal import *
+    from flowfabric.contracts.key_templates import *
     from flowfabric.contracts.keyring import *
     from flowfabric.contracts.lanes import *
     from flowfabric.contracts.leases import *

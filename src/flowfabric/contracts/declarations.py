@@ -20,6 +20,7 @@ from flowfabric.contracts.ids import (
     WorkerInstanceId,
 )
 from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.key_templates import KeyTemplate
 from flowfabric.contracts.limits import PAGE_ROWS_MAX, TAGS_MAX
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy, check_capabilities
@@ -47,13 +48,15 @@ class HandlerDeclaration(Value):
     carried_tags: Annotated[tuple[TagKey, ...], Meta(max_length=TAGS_MAX)] = ()
     """The tags that the handler's app carries and compares; see ``CreateExecutionArgs.carried_tags``."""
     computes_lock: bool = False
-    """Whether the handler's lock is a function of its input."""
+    """Whether the handler's lock is computed from its input, by a function or a template."""
     arguments_schema: JsonText = ""
     """The schema of a call with arguments by name, if ``input_schema`` describes only the first of them."""
     computes_quota_key: bool = False
-    """Whether the handler has a function that computes the quota key from its input."""
+    """Whether the handler has a function or a template that computes the quota key from its input."""
     input_binding: InputBinding | None = None
     """How a plain input fills the handler's parameters."""
+    lock_template: KeyTemplate | None = None
+    quota_key_template: KeyTemplate | None = None
 
 
 class DeclarationPublished(Value):

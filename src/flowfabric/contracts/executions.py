@@ -171,6 +171,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
         tuple[Annotated[int, Meta(ge=0, lt=2**52)], ...], Meta(max_length=65_536)
     ] = ()
     """The checksums of those classes' defaults. The reduced digest is not compared if one has changed."""
+    needs_quota_key: bool = False
+    """Whether a worker computes the quota key, because the handler's template could not be filled."""
 
     @property
     def overlaps(self) -> bool:

@@ -15,6 +15,8 @@ class LockRequested(Value):
     """The run has released its lease, and waits for the lock."""
 
     execution_id: ExecutionId
+    is_late: bool = False
+    """Whether its submitter could have named the lock: it is no scheduled run, failure hook or correction."""
 
 
 class RequestLockArgs(Command[LockRequested]):

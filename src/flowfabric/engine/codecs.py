@@ -31,7 +31,6 @@ from flowfabric import errors
 from flowfabric.codec import Offload, Undecodable, Unencodable
 from flowfabric.codec.errors import WITHHELD
 from flowfabric.contracts.branches import SuspendBranchesArgs
-from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.declarations import ListDeclarationsArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.flows import ParentResult, SubmitFlowArgs
@@ -58,7 +57,7 @@ from flowfabric.core.payloads.coded_payloads import (
     wrap,
 )
 from flowfabric.core.payloads.payload_marks import array_length, embedded, joined_arrays, without_marks
-from flowfabric.engine.coded_inputs import unfit_inputs
+from flowfabric.engine.coded_inputs import LISTED_SUBMISSIONS, read_plain_inputs
 from flowfabric.engine.outages import current_guard, needs_values
 from flowfabric.util.arguments import refusal
 from flowfabric.util.threads import ThreadPool
@@ -86,7 +85,6 @@ _SENT: Final[dict[type, str]] = {
     BufferSignalArgs: "payload",
 }
 """The commands with a payload to encode, and the payload's field. Its encoding is ``payload_encoding``."""
-_LISTED: Final[dict[type, str]] = {SubmitFlowArgs: "executions", SubmitChildrenArgs: "children"}
 
 _RECEIVED: Final[dict[type, tuple[tuple[str, str | None], ...]]] = {
     ClaimedWork: (("input_payload", "payload_encoding"),),
@@ -276,7 +274,7 @@ class Codecs:
         if self.hides and type(command) is CreateExecutionArgs:
             plain = {name: getattr(given, name) for name in ("input_digest", "reduced_digest")}
             given = replace(given, **{name: await self.digest(one) for name, one in plain.items() if one})
-        if (field := _LISTED.get(type(command))) is not None:
+        if (field := LISTED_SUBMISSIONS.get(type(command))) is not None:
             listed = tuple([await self.encode_command(one) for one in getattr(given, field)])
             given = replace(given, **{field: listed})
         elif isinstance(getattr(command, "submission", None), CreateExecutionArgs):
@@ -376,7 +374,8 @@ class _Coding:
         self._inner, self._codecs = inner, codecs
 
     async def execute(self, command: Command[R], **options: Unpack[CallOptions]) -> R:
-        if refusals := await self._unfit_inputs([command], options.get("namespace")):
+        [command], refusals = await self._read_inputs([command], options.get("namespace"))
+        if refusals:
             raise refusals[0]
         outcome = await self._inner.execute(await self._codecs.encode_command(command), **options)
         decoded: R = await self._codecs.decode_reply(command, outcome)
@@ -385,7 +384,7 @@ class _Coding:
     async def execute_many(
         self, commands: Sequence[Command[R]], **options: Unpack[BatchOptions]
     ) -> list[R | Exception]:
-        refusals = await self._unfit_inputs(commands, options.get("namespace"))
+        commands, refusals = await self._read_inputs(commands, options.get("namespace"))
         if not refusals:
             return await self._execute_coded(commands, options)
         kept = [position for position in range(len(commands)) if position not in refusals]
@@ -407,16 +406,16 @@ class _Coding:
                 decoded.append(error)
         return decoded
 
-    async def _unfit_inputs(
-        self, commands: Sequence[object], caller_namespace: str | None
-    ) -> dict[int, errors.InvalidInput]:
+    async def _read_inputs(
+        self, commands: Sequence[C], caller_namespace: str | None
+    ) -> tuple[list[C], dict[int, errors.InvalidInput]]:
         execute = partial(self._inner.execute, namespace=caller_namespace)
 
         async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:
             page = await execute(ListDeclarationsArgs(namespace=namespace, kind=kind))
             return [one.declaration for one in page.declarations if one.is_served or one.is_current]
 
-        return await unfit_inputs(commands, declared, execute)
+        return await read_plain_inputs(commands, declared, execute)
 
 
 def payloads_in(result: object) -> Iterator[tuple[bytes | None, str | None]]:

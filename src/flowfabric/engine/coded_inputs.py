@@ -1,61 +1,79 @@
-"""Checking a submission by name against its handler declaration, before a codec hides its input.
+"""Applying a handler's declaration to a submission by name, before a codec hides its input.
 
-The submission rule cannot read a coded input. A wrong one that is merged would hold back the items of other
-submitters, or replace their input, so the process that encodes it refuses it instead.
+The submission rule cannot read a coded input, so the process that encodes it fills the handler's templates.
+It also refuses a wrong input that may be merged, which would hold back the items of other submitters or
+replace their input.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec.structs import replace
 
 from flowfabric import errors
+from flowfabric.contracts.children import SubmitChildrenArgs
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
+from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.runs import FindRunArgs
 from flowfabric.core.payloads.declared_inputs import require_fitting_input
+from flowfabric.core.payloads.key_templates import with_filled_templates
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from flowfabric.contracts.declarations import HandlerDeclaration
 
+C = TypeVar("C")
+
 MERGING: Final = (OverlapAction.BATCH, OverlapAction.DEBOUNCE)
+LISTED_SUBMISSIONS: Final[dict[type, str]] = {SubmitFlowArgs: "executions", SubmitChildrenArgs: "children"}
+"""The commands that have several submissions, and the field that lists them."""
 
 
-async def unfit_inputs(
-    commands: Sequence[object],
+async def read_plain_inputs(
+    commands: Sequence[C],
     declared: Callable[[str, str], Awaitable[Sequence[HandlerDeclaration]]],
     find: Callable[[FindRunArgs], Awaitable[Any]],
-) -> dict[int, errors.InvalidInput]:
-    """Return the refusals of the submissions that may be merged although their input is wrong, by position.
+) -> tuple[list[C], dict[int, errors.InvalidInput]]:
+    """Return the commands with their templates filled, and the refusals of wrong inputs by position.
 
     Args:
         commands: any commands, before they are encoded.
         declared: returns the declarations in force for a namespace and a kind, the newest first.
         find: executes the lookup of an idempotency key.
     """
-    refusals: dict[int, errors.InvalidInput] = {}
     known: dict[tuple[str, str], Sequence[HandlerDeclaration]] = {}
-    for position, command in enumerate(commands):
-        if not isinstance(command, CreateExecutionArgs) or DeclaredPart.INPUT not in command.declared_parts:
-            continue
-        if command.overlap is not None and command.overlap.action not in MERGING:
-            continue
-        if (kind := (command.namespace, command.execution_kind)) not in known:
+
+    async def read(args: CreateExecutionArgs, *, may_merge: bool) -> CreateExecutionArgs:
+        if DeclaredPart.INPUT not in args.declared_parts:
+            return args
+        if (kind := (args.namespace, args.execution_kind)) not in known:
             known[kind] = await declared(*kind)
         if not (declarations := known[kind]):
-            continue
-        overlap = command.overlap or declarations[0].overlap
-        if overlap is None or overlap.action not in MERGING or not (command.lock or declarations[0].lock):
-            continue
+            return args
+        args = with_filled_templates(args, declarations, may_refuse=True)
+        overlap = args.overlap or declarations[0].overlap
+        if may_merge and overlap and overlap.action in MERGING and (args.lock or declarations[0].lock):
+            require_fitting_input(declarations, args)
+        return args
+
+    filled: list[Any] = list(commands)
+    refusals: dict[int, errors.InvalidInput] = {}
+    for position, command in enumerate(filled):
         try:
-            require_fitting_input(declarations, command)
+            if isinstance(command, CreateExecutionArgs):
+                filled[position] = await read(command, may_merge=True)
+            elif field := LISTED_SUBMISSIONS.get(type(command)):
+                listed = [await read(one, may_merge=False) for one in getattr(command, field)]
+                filled[position] = replace(command, **{field: tuple(listed)})
         except errors.InvalidInput as refusal:
             # A repeated key finds its execution even if a deployment has changed the declaration since.
             with suppress(errors.ExecutionNotFound):
-                if key := command.idempotency_key:
+                if isinstance(command, CreateExecutionArgs) and (key := command.idempotency_key):
                     await find(FindRunArgs(namespace=command.namespace, idempotency_key=key))
                     continue
             refusals[position] = refusal
-    return refusals
+    return filled, refusals

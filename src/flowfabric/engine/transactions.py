@@ -26,7 +26,7 @@ from flowfabric.core.commands import NoteJoinedKeyArgs, SubmitOverlappingArgs
 from flowfabric.core.records import Execution, KindDeclarations, NewestRun, key_for, kind_identity
 from flowfabric.core.work import Envelope, WorkingSet
 from flowfabric.engine.batch import CONFLICTS_MAX
-from flowfabric.engine.coded_inputs import unfit_inputs
+from flowfabric.engine.coded_inputs import read_plain_inputs
 from flowfabric.engine.commits import build_commit
 from flowfabric.engine.confirmations import confirm_reads
 from flowfabric.engine.decisions import Request, decide
@@ -96,13 +96,12 @@ class InlineEngine:
     async def execute(self, command: Command[R], *, namespace: str | None = None) -> R:
         """Execute one command inside an ``act()`` block, and raise the error if the command is refused."""
         if isinstance(command, CreateExecutionArgs) and has_key(command):
-            await self._refuse_unfit_inputs([command])
-            check(creation := await self._encoded(command))
+            [creation] = await self._encoded([command])
+            check(creation)
             return cast("R", await create_once(self, creation, self._envelope()))
         if isinstance(command, SubmitFlowArgs) and has_flow_key(command):
-            await self._refuse_unfit_inputs([command])
             # Replacing a flow uses only the parts of a context that this engine and its store have.
-            context, submission = cast("Context", self), await self._encoded(command)
+            context, [submission] = cast("Context", self), await self._encoded([command])
             return cast("R", await submit_keyed_flow(context, submission, self._envelope()))
         return (await self.execute_many([command]))[0]
 
@@ -110,9 +109,8 @@ class InlineEngine:
         """Execute several commands inside an ``act()`` block, and raise the first error, if any."""
         if any(isinstance(command, CreateExecutionArgs) and has_key(command) for command in commands):
             return [await self.execute(command) for command in commands]
-        await self._refuse_unfit_inputs(commands)
         results: list[R] = []
-        commands = [await self._encoded(command) for command in commands]
+        commands = await self._encoded(commands)
         while rest := commands[len(results) :]:
             batch = rest[: batch_size(rest)]
             results += map(unwrap, await self.decide([(command, self._envelope()) for command in batch]))
@@ -144,22 +142,21 @@ class InlineEngine:
             raise errors.TransactionOutdated(_OUTDATED)
         return await with_overlaps(self, self.store, requests, [request.answer for request in batch])
 
-    async def _refuse_unfit_inputs(self, commands: Sequence[object]) -> None:
+    async def _encoded(self, commands: Sequence[R]) -> Sequence[R]:
         async def declared(namespace: str, kind: str) -> list[HandlerDeclaration]:
             record = await load_one(self.store, KindDeclarations, kind_identity(namespace, kind))
             return [] if record is None else record.in_force
 
-        if self._codecs is not None and (refusals := await unfit_inputs(commands, declared, self.execute)):
-            raise refusals[min(refusals)]
-
-    async def _encoded(self, command: R) -> R:
         if self._codecs is None:
-            return command
+            return commands
+        commands, refusals = await read_plain_inputs(commands, declared, self.execute)
+        if refusals:
+            raise refusals[min(refusals)]
         if self.store.is_awaited:
-            return await self._codecs.encode_command(command)
+            return [await self._codecs.encode_command(one) for one in commands]
         # A blocking connection has no event loop in which the codecs could wait.
         with ThreadPoolExecutor(1) as pool:
-            return pool.submit(asyncio.run, self._codecs.encode_command(command)).result()
+            return [pool.submit(asyncio.run, self._codecs.encode_command(one)).result() for one in commands]
 
     def _envelope(self) -> Envelope:
         return Envelope(

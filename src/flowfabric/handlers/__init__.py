@@ -40,7 +40,7 @@ from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.error_conditions import retry_conditions
 from flowfabric.handlers.failures import Failure
-from flowfabric.handlers.key_functions import KeyFunction, KeyOption, lock_name
+from flowfabric.handlers.key_functions import KeyFunction, KeyOption, computed_key, lock_name
 from flowfabric.handlers.origins import origin_of
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.handlers.parameters import Parameters
@@ -160,8 +160,13 @@ class Handler(Generic[P, R]):
                 f"handler {kind!r} has process=True, but another process cannot import its function. Define "
                 "the function at the top of a module"
             )
-        self._quota_key = None if quota_key is None else KeyFunction("quota_key", quota_key, self.parameters)
-        self.lock = KeyFunction("lock", lock, self.parameters) if callable(lock) else lock
+        self.computed_quota_key = (
+            None if quota_key is None else computed_key("quota_key", quota_key, self.parameters)
+        )
+        self.lock = (
+            lock if lock is None or isinstance(lock, str) else computed_key("lock", lock, self.parameters)
+        )
+        self.computes_lock = lock is not None and not isinstance(lock, str)
         self.overlap = None if is_queued(overlap) else with_size_at_most(overlap, self.parameters.max_items)
         if self.overlap is not None and lock is None:
             rule = "given together with lock=, which says which runs overlap"
@@ -222,9 +227,9 @@ class Handler(Generic[P, R]):
         Raises:
             InvalidInput: the key function did not return a str, an int, a UUID or None.
         """
-        function, parameters = self._quota_key, self.parameters
+        function, parameters = self.computed_quota_key, self.parameters
         is_omitted = payload == b"null" and parameters.single is not None and not parameters.required
-        if function is None or (function.takes_first and is_omitted):
+        if function is None or (is_omitted and isinstance(function, KeyFunction) and function.takes_first):
             return None
         return function.key_of(payload, encoding, binding, has_begun=has_begun)
 
@@ -256,11 +261,9 @@ class Handler(Generic[P, R]):
         Raises:
             InvalidInput: the lock function did not return a valid name or None.
         """
-        return (
-            lock_name(self.lock.key_of(payload, encoding, binding, has_begun=has_begun))
-            if isinstance(self.lock, KeyFunction)
-            else self.lock
-        )
+        if self.lock is None or isinstance(self.lock, str):
+            return self.lock
+        return lock_name(self.lock.key_of(payload, encoding, binding, has_begun=has_begun))
 
     def bound(self, arguments: Iterable[Any], provided: Mapping[str, Any]) -> functools.partial[Any]:
         """Return the function with its task, input and dependencies bound to the right parameters."""

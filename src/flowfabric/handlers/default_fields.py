@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
-import sys
 from collections.abc import Collection, Mapping
-from contextlib import suppress
-from functools import lru_cache
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
-from flowfabric.codec import Unencodable, encode_message
+from flowfabric.codec.field_defaults import defaults_of
 from flowfabric.codec.json_form import (
-    field_keys,
     fields_of,
     is_pydantic,
     split_array,
     split_object,
     write_json,
 )
-from flowfabric.codec.recorded import EMPTY_FACTORIES
 from flowfabric.codec.type_shapes import Form, Shape, shape_of
 from flowfabric.core.payloads.call_digests import default_checksum
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
@@ -68,7 +60,7 @@ def without_default_fields(
 
 def default_checksums(classes: set[Any]) -> tuple[int, ...]:
     """Return a checksum of each default of some classes; see ``have_same_defaults``."""
-    defaults = (item for kind in classes for item in _defaults(kind).items())
+    defaults = (item for kind in classes for item in defaults_of(kind).items())
     return tuple(sorted({default_checksum(key, text) for key, text in defaults}))
 
 
@@ -86,7 +78,7 @@ def _reduced(value: Any, data: bytes, declared: Shape, classes: set[Any]) -> byt
     if shape.form is Form.RECORD:
         if not data.startswith(b"{"):
             return data
-        given, defaults = fields or (value if isinstance(value, Mapping) else {}), _defaults(shape.origin)
+        given, defaults = fields or (value if isinstance(value, Mapping) else {}), defaults_of(shape.origin)
         classes.add(shape.origin)
         named = value.model_fields_set if is_pydantic(type(value)) else () if fields else given
         kept = {field.key for field in shape.fields if field.name in named or field.key in named}
@@ -119,30 +111,3 @@ def _with_parts(data: bytes, parts: Mapping[str, tuple[Any, Shape]], classes: se
 
 def _object(members: Mapping[str, bytes]) -> bytes:
     return b"{%b}" % b",".join(write_json(key) + b":" + text for key, text in members.items())
-
-
-@lru_cache(256)
-def _defaults(kind: Any) -> dict[str, bytes]:
-    """Return the JSON of a record class's defaults, by the fields' JSON keys."""
-    if is_pydantic(kind):
-        fields = {name: field for name, field in kind.model_fields.items() if not field.is_required()}
-    elif issubclass(kind, msgspec.Struct):
-        fields = {field.name: field for field in msgspec.structs.fields(kind)}
-    else:
-        listed = (
-            dataclasses.fields(kind)
-            if dataclasses.is_dataclass(kind)
-            else getattr(kind, "__attrs_attrs__", ())
-        )
-        fields = {field.name: field for field in listed}
-    keys, defaults = field_keys(kind) or {}, {}
-    missing = dataclasses.MISSING, msgspec.NODEFAULT, getattr(sys.modules.get("attr"), "NOTHING", ...)
-    for name, field in fields.items():
-        # An attrs field has its factory inside its default.
-        factory = getattr(field, "default_factory", getattr(field.default, "factory", None))
-        is_fixed = factory in (None, *missing) and not any(field.default is one for one in missing)
-        if is_fixed or factory in EMPTY_FACTORIES:
-            with suppress(Unencodable):
-                default = field.default if is_fixed else factory()  # type: ignore[misc]
-                defaults[keys[name]] = without_marks(*encode_message([default])).strip()[1:-1]
-    return defaults

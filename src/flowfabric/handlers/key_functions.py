@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard
 from uuid import UUID
 
 from flowfabric.codec import decode_value
@@ -12,6 +12,7 @@ from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
+from flowfabric.handlers.templates import Template, TemplateKey
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
 
     from flowfabric.handlers.parameters import Parameters
 
-KeyOption: TypeAlias = "Callable[..., str | int | UUID | None]"
+KeyCallable: TypeAlias = "Callable[..., str | int | UUID | None]"
+KeyOption: TypeAlias = "Template | KeyCallable"
 
 
 class KeyFunction:
@@ -35,7 +37,7 @@ class KeyFunction:
         TypeError: the handler's arguments cannot fill the function's parameters.
     """
 
-    def __init__(self, option: str, function: KeyOption, parameters: Parameters) -> None:
+    def __init__(self, option: str, function: KeyCallable, parameters: Parameters) -> None:
         self._option, self._function, self._parameters = option, function, parameters
         try:
             self._signature = signature_of(function)
@@ -131,6 +133,18 @@ class KeyFunction:
         return None if key is None else str(key)
 
 
+def is_computed(option: object) -> TypeGuard[KeyOption]:
+    """Return whether the value of ``lock=`` or ``quota_key=`` derives the key from the input."""
+    return callable(option) or isinstance(option, Template)
+
+
+def computed_key(option: str, given: KeyOption, parameters: Parameters) -> KeyFunction | TemplateKey:
+    """Match a function or a template to a handler's parameters."""
+    if isinstance(given, Template):
+        return TemplateKey(option, given, parameters)
+    return KeyFunction(option, given, parameters)
+
+
 def submitted_lock(
     given: object,
     parameters: Parameters | None,
@@ -141,11 +155,15 @@ def submitted_lock(
     binding: InputBinding | None = None,
 ) -> str | None:
     """Return the lock that ``lock=`` names. Without the handler's parameters, a function gets the input."""
-    if not callable(given):
+    if not is_computed(given):
         return lock_name(given)
     if parameters is None:
+        if isinstance(given, Template):
+            raise refusal(
+                "lock", given, "a name, because this app lacks the handler; or set the Template there"
+            )
         return lock_name(given(value))
-    return lock_name(KeyFunction("lock", given, parameters).key_of(payload, encoding, binding))
+    return lock_name(computed_key("lock", given, parameters).key_of(payload, encoding, binding))
 
 
 def lock_name(key: object) -> str | None:

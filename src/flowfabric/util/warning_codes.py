@@ -53,6 +53,7 @@ class Code(Enum):
     # Configuration
     CRON_BOTH_DAYS = "A `Cron` restricts both day fields, and so runs when either matches."
     SCHEDULE_TIME_DROPPED = "A schedule's `catch_up` has dropped a due time."
+    LOCK_COMPUTED_LATE = "A worker computes the lock of a run by name, so later runs may overtake that run."
     LIMIT_LIFTED = "A submission's `timeout_policy` removes a limit of its handler."
     SETTING_IGNORED = "An option of the app or an environment variable has no effect."
     QUEUE_UNDECLARED = "A Django task is sent to a queue that workers may not serve."

@@ -19,6 +19,7 @@ from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
 from flowfabric.engine.outages import LOCKED_RETRY_S, FaultLog, is_locked
 from flowfabric.handlers.signatures import underlying_function
+from flowfabric.handlers.templates import TemplateKey
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -144,7 +145,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
     """Build the declaration that a worker publishes for a handler."""
     paragraph = inspect.cleandoc(underlying_function(handler.function).__doc__ or "").partition("\n\n")[0]
     result_schema = schema_of(handler.result_type, as_written=True)
-    signature = handler.parameters.signature
+    signature, quota_key = handler.parameters.signature, handler.computed_quota_key
     return HandlerDeclaration(
         kind=handler.kind,
         version=handler.version or 1,
@@ -160,6 +161,8 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         overlap=handler.overlap,
         carried_tags=carried_tags,
         arguments_schema="" if signature.binding.lists_arguments else signature.arguments_schema,
-        computes_lock=not isinstance(handler.lock, (str, type(None))),
-        computes_quota_key=handler.quota_key is not None,
+        computes_lock=handler.computes_lock,
+        computes_quota_key=quota_key is not None,
+        lock_template=handler.lock.published if isinstance(handler.lock, TemplateKey) else None,
+        quota_key_template=quota_key.published if isinstance(quota_key, TemplateKey) else None,
     )

@@ -12,6 +12,7 @@ from flowfabric.client.flows import FlowRun as AsyncFlowRun
 from flowfabric.client.runs import Run as AsyncRun
 from flowfabric.client.sync.portal import Each, Twin, blocking, journalled
 from flowfabric.client.updates import Update
+from flowfabric.handlers.templates import Template
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -144,7 +145,7 @@ class Run(Twin[AsyncRun[T]]):
         step: str,
         *,
         input: Any = None,  # noqa: A002 - the name that submit uses
-        lock: str | Callable[..., str | int | UUID | None] | None = None,
+        lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
         quota_key: str | None = None,
         trust_journal: bool = False,
     ) -> Run[T]:

@@ -21,6 +21,7 @@ from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs, QuotaKeyChanged
 from flowfabric.core.payloads.declared_inputs import declared_signature, input_of, require_fitting_input
 from flowfabric.core.payloads.input_bindings import corrected_binding, fill_alike
+from flowfabric.core.payloads.key_templates import fill_declared
 from flowfabric.core.policies import merge_policies
 from flowfabric.core.records import Execution
 from flowfabric.core.registry import rule
@@ -118,6 +119,7 @@ def corrected_submission(
     if args.lock is None and is_own_lock:
         return submission
     lock = args.handler_lock or (declarations[0].lock if declarations else None)
+    lock = lock or fill_declared(declarations, "lock_template", submission, may_refuse=True)
     return replace(
         submission, lock=lock, is_handler_lock=lock is not None, has_computed_lock=args.has_computed_lock
     )

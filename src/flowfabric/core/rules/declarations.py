@@ -36,6 +36,7 @@ from flowfabric.core.payloads.call_digests import (
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.declared_inputs import declared_binding, input_of, require_fitting_input
 from flowfabric.core.payloads.input_bindings import UNBOUND
+from flowfabric.core.payloads.key_templates import with_filled_templates
 from flowfabric.core.payloads.payload_schemas import max_items
 from flowfabric.core.policies import with_early_parts
 from flowfabric.core.records import (
@@ -84,12 +85,12 @@ def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[Han
 
 
 def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
-    """Fill in a submission's lane, priority, policy, lock and overlap from the newest declaration.
+    """Fill in a submission's lane, priority, policy, keys and overlap from the newest declaration.
 
     The submission's input is validated too, and bound to the declared parameters.
 
     Raises:
-        InvalidInput: no current declaration accepts the input.
+        InvalidInput: no current declaration accepts the input, or it does not fill a template.
     """
     if not (parts := args.declared_parts):
         return args
@@ -102,6 +103,7 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     if not declarations:
         return args
     newest = declarations[0]
+    args = with_filled_templates(args, declarations, may_refuse=DeclaredPart.INPUT in parts)
     args = with_declared_lock(args, newest)
     return replace(
         args,

@@ -91,7 +91,8 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     if due_since is not None:
         declared = declarations_in_force(work, execution.namespace, execution.execution_kind)
         queue_behind_debounced(work, execution, declared[0].carried_tags if declared else (), is_new=False)
-    outcome = LockRequested(execution_id=args.execution_id)
+    is_late = not (execution.schedule or execution.hook_of or execution.input_revision)
+    outcome = LockRequested(execution_id=args.execution_id, is_late=is_late)
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 

@@ -204,6 +204,8 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     execution = checked_execution(work, args)
     execution.input_name, execution.has_computed_lock = args.input_name, args.has_computed_lock
     execution.input_binding = args.input_binding
+    if args.needs_quota_key:
+        execution.has_stale_quota_key = execution.quota_id is not None
     if args.origin:
         execution.key_seed = key_seed_of(args)
     if args.lock is not None:

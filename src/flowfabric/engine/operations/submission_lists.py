@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from flowfabric import errors
 from flowfabric.contracts.check import check
 from flowfabric.contracts.executions import CreateExecutionArgs
+from flowfabric.core.payloads.key_templates import with_filled_templates
 from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.core.registry import execution_subject
 from flowfabric.core.rules.declarations import with_declared_lock
@@ -89,7 +90,8 @@ async def _apply_declared_locks(store: Store, submissions: dict[int, CreateExecu
         if isinstance(record := declared[kind], Exception):
             failures[position] = record
         elif record is not None and record.in_force:
-            submissions[position] = with_declared_lock(submissions[position], record.in_force[0])
+            filled = with_filled_templates(submissions[position], record.in_force, may_refuse=False)
+            submissions[position] = with_declared_lock(filled, record.in_force[0])
     return failures
 
 

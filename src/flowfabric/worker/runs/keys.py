@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import ListStepsArgs
-from flowfabric.contracts.locks import ReadLockArgs, RequestLockArgs
+from flowfabric.contracts.locks import LockRequested, ReadLockArgs, RequestLockArgs
 from flowfabric.contracts.quotas import ChangeQuotaKeyArgs
 from flowfabric.core.journal.contract import type_misfit
+from flowfabric.handlers.templates import TemplateKey
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 from flowfabric.worker.runs.outcomes import HeldBack, Outcome, Released
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.handlers import Handler
     from flowfabric.task.leases.engine import LeasedEngine
+
+log = logging.getLogger("flowfabric.worker")
 
 
 async def settle_keys(
@@ -71,9 +77,24 @@ async def settle_keys(
     if command is None:
         return None
     async with leased.lease.releasing():
-        await leased.execute(command)
+        outcome = await leased.execute(command)
         leased.lease.suspend()
+    if isinstance(outcome, LockRequested) and outcome.is_late and handler.computes_lock:
+        _warn_of_late_lock(handler)
     return Released()
+
+
+def _warn_of_late_lock(handler: Handler[..., Any]) -> None:
+    problem = (
+        f"a run of {handler.kind!r} was submitted without its lock, so it had no overlap policy, and no "
+        "place in the lock's queue until a worker computed the lock"
+    )
+    remedy = (
+        "Start a worker, which publishes the Template, before the first submission, and upgrade older clients"
+        if isinstance(handler.lock, TemplateKey)
+        else "Replace the lock function with a Template, or pass lock= in each submission by name"
+    )
+    warn(log, Code.LOCK_COMPUTED_LATE, problem, remedy, handler=handler.kind)
 
 
 async def _suits_journal(leased: LeasedEngine, lock: str | None) -> bool:

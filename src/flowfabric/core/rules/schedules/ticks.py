@@ -220,12 +220,12 @@ def submit_run(
     declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
     if declarations and template.inherited:
         submission = given_submission(template)
-        # A declaration cannot supply what the handler computes from the input. The creator's result is used
+        # A declaration cannot supply what a function computes from the input. The creator's result is used
         # if there is one; otherwise the worker computes it.
-        stored = template.submission
-        if template.has_lock_function and declarations[0].computes_lock:
+        stored, newest = template.submission, declarations[0]
+        if template.has_lock_function and newest.computes_lock and not newest.lock_template:
             submission = replace(submission, lock=stored.lock, is_handler_lock=stored.is_handler_lock)
-        if declarations[0].computes_quota_key:
+        if newest.computes_quota_key and not newest.quota_key_template:
             submission = replace(submission, quota_key=stored.quota_key)
     ring = work.read_constant(Keyring, KEYRING_ID) if is_regular else None
     submission = replace(
