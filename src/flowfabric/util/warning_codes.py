@@ -48,6 +48,7 @@ class Code(Enum):
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
+    COMPENSATION_UNCHECKED = "A new compensation follows a step that ran before the input was corrected."
     STOP_TOO_SLOW = "A cancelled handler has taken longer than its lease to stop."
 
     # Configuration
@@ -77,6 +78,7 @@ PER_RUN: Final = frozenset(
         Code.STEP_OVERRAN,
         Code.SIGNALS_UNREAD,
         Code.COMPENSATION_IN_DOUBT,
+        Code.COMPENSATION_UNCHECKED,
         Code.STOP_TOO_SLOW,
         Code.STEP_AFTER_END,
         Code.RACE_HIDES_FAILURE,

@@ -3,12 +3,14 @@
 A re-run takes a compensation's arguments from the present input. So each registration stores their digest,
 and after a correction the handler is held back unless it registers the earlier compensations unchanged.
 A rollback runs the unchanged ones, and fails for the others.
+One that the earlier input has not registered has no digest to compare, so it can only be warned of.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.contracts.executions import JOURNAL_MISFIT, JOURNAL_REMEDY
@@ -25,11 +27,15 @@ from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.matching.format_4.bound_values import format_4_digest
 from flowfabric.util import arguments
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.step_options import StepOptions
     from flowfabric.task.runtime import Runtime
+
+log = logging.getLogger("flowfabric.worker")
 
 CHANGED: Final = "would get other arguments than the step that it undoes ran with"
 
@@ -75,6 +81,17 @@ async def on_rollback(
         runtime.leased.lease.require_write(
             is_finished_work=follows_step and not journal_call.task.cancelling()
         )
+        previous = compensations.last_calls.get(journal_call.branch.path)
+        if previous is not None and previous in compensations.inherited_work:
+            warn(
+                log,
+                Code.COMPENSATION_UNCHECKED,
+                f"{runtime.execution_id}: the compensation {name!r} is first registered with a corrected "
+                f"input, but {journal.shown(previous)} before it ran with an earlier input",
+                "If it undoes that call and the correction has changed its arguments, cancel the run with "
+                "rollback=False, and settle the call by hand",
+                place=f"{journal_key}/{runtime.claim.input_revision}",
+            )
         compensations.unstored[journal_key] = Compensation(name, 0, options, call, digest)
         compensations.on_end.update([journal_key] if is_on_end else ())
         if compensations.replay is not None:
@@ -103,7 +120,7 @@ async def _fingerprint(runtime: Runtime, digest: bytes) -> int:
     return int.from_bytes(digest[:6])
 
 
-async def store_registrations(runtime: Runtime, log: GateLog | None) -> None:
+async def store_registrations(runtime: Runtime, gate_log: GateLog | None) -> None:
     """Store the compensations that no run has registered, after the events that have led to them."""
     journal, compensations = runtime.journal, runtime.journal.compensations
     unstored, compensations.unstored, compensations.before_new_call = compensations.unstored, {}, None
@@ -111,7 +128,7 @@ async def store_registrations(runtime: Runtime, log: GateLog | None) -> None:
     async def store() -> None:
         # During a hand-over, the events include its own cancellations, which a re-run must not repeat.
         if runtime.leased.lease.phase is not Phase.HANDING_OVER:
-            await journal.save(log)
+            await journal.save(gate_log)
         if runtime.claim.lock is not None:
             await runtime.state.copy_to_journal()
         for journal_key, new in unstored.items():

@@ -7,13 +7,13 @@ import functools
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flowfabric.contracts.journal import FORMAT_4, CompensationState
-from flowfabric.core.journal.roles import ADDABLE, JournalKey, role_of
+from flowfabric.core.journal.roles import ADDABLE, JournalKey, Role, role_of
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
 from flowfabric.reruns.lifetimes.cut_groups import CutGroups
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
@@ -41,6 +41,8 @@ class Compensations:
         is_past_opening: whether this run has called a step or a wait.
         count: the number of the latest registration.
         inherited: the keys registered before a correction of the input, until this run has compared them.
+        inherited_work: the keys of the steps and children from before such a correction.
+        last_calls: by a branch's path, its last call that is not optional. Kept only with ``inherited_work``.
         found: the registered compensations that this run has reached.
         unstored: the compensations that this run has reached, and that no run has registered yet.
         before_new_call: a function that registers ``unstored``, if that is put off until the next new call.
@@ -77,9 +79,14 @@ class Compensations:
         self.on_end = {(entry.name, entry.ordinal) for entry in journal if entry.is_on_end}
         self.opening: set[JournalKey] = set()
         self.inherited: set[JournalKey] = set()
+        self.inherited_work: Collection[JournalKey] = ()
+        self.last_calls: dict[str, JournalKey | None] = {}
         if claim.input_revision and claim.journal_format >= FORMAT_4 and not claim.trusts_journal:
-            older = (entry for entry in journal if entry.input_revision != claim.input_revision)
+            older = [entry for entry in journal if entry.input_revision != claim.input_revision]
             self.inherited = self.registered & {(entry.name, entry.ordinal) for entry in older}
+            self.inherited_work = {
+                (entry.name, entry.ordinal) for entry in older if role_of(entry) in (Role.STEP, Role.CHILDREN)
+            }
         self.found: dict[JournalKey, Compensation] = {}
         self.unstored: dict[JournalKey, Compensation] = {}
         self.after_finished_step: set[str] = set()

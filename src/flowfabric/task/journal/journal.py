@@ -612,8 +612,10 @@ class JournalCall(Call):
         return self._journal.checks.is_misfit(*self.new, self.log.gate)
 
     def _move_position(self) -> None:
-        """Tell a rollback which entry the caller continues from."""
+        """Tell a rollback, and a corrected input's compensations, which entry the caller continues from."""
         journal = self._journal
+        if journal.compensations.inherited_work and not self.is_optional:
+            journal.compensations.last_calls[self.branch.path] = self._journal_key
         if journal.compensations.replay is None:
             return
         journal_key = (self.failure and self.failure.stored_at) or self._journal_key
