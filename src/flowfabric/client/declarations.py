@@ -41,6 +41,7 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     lock_template: str | None = None
     """The text of the handler's lock, if that is a ``Template``."""
     quota_key_template: str | None = None
+    places: int = 1
     overlap: OverlapPolicy | None = None
     arguments_schema: dict[str, Any] = {}
     """The JSON Schema of the arguments by name, if ``input_schema`` describes only the first of them."""
@@ -88,6 +89,7 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
         lock=declared.lock,
         lock_template=declared.lock_template.text if declared.lock_template else None,
         quota_key_template=declared.quota_key_template.text if declared.quota_key_template else None,
+        places=declared.places,
         overlap=declared.overlap,
         published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
         is_served=info.is_served,

@@ -62,6 +62,7 @@ class MemberDocument(msgspec.Struct, forbid_unknown_fields=True):
     quota: str | None = None
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
+    places: int | None = None
 
     @property
     def upstreams(self) -> list[str]:

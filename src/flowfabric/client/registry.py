@@ -16,7 +16,7 @@ from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy
 from flowfabric.handlers.carried import Carrier
 from flowfabric.handlers.error_conditions import TIMEOUT, error_conditions, retry_conditions
-from flowfabric.handlers.key_functions import is_computed, lock_name
+from flowfabric.handlers.key_functions import is_computed, lock_name, require_places
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.handlers.templates import Template
 from flowfabric.util.arguments import refusal, require, require_known
@@ -77,6 +77,11 @@ class HandlerOptions(TypedDict, total=False):
     """The name of a lock, or a ``Template`` or a function that gives it from the handler's arguments.
 
     Runs with the same lock hold it one at a time, in order, and share ``task.state``.
+    """
+    places: int | None
+    """How many runs may hold the lock at once, waits included: from 1, the default, to 1,000.
+
+    With more than one, ``task.state`` and every ``overlap`` but ``"queue"`` are refused.
     """
     overlap: OverlapOption | None
     """The policy for a submission that finds an unfinished run with the same lock and handler.
@@ -212,6 +217,7 @@ class HandlerRegistry(Registering, Carrier):
                 "a function of the input, such as lambda order: order.customer, or a Template",
             )
         lock = given if is_computed(given := values.pop("lock")) else lock_name(given)
+        require_places(places := values.pop("places"))
         overlap = overlap_policy(values.pop("overlap"))
         timing = None if schedule is None else timing_of(schedule, "schedule")
         retry_on = retry_conditions(values.pop("retry_on"))
@@ -249,6 +255,7 @@ class HandlerRegistry(Registering, Carrier):
                 retry_on=retry_on,
                 give_up_on=give_up_on,
                 lock=lock,
+                places=places or 1,
                 overlap=overlap,
             )
             self.handlers[kind] = handler

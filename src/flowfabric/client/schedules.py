@@ -273,6 +273,7 @@ async def schedule_creation(
         carried_tags=tuple(from_context),
         uncompared_tags=tuple(tag for tag in from_context if tag in submission.uncompared_tags),
         call_digests=(input_digest(submission, value),),
+        places=options.get("places"),  # Each run takes the handler's number from its declaration.
     )
     return CreateScheduleArgs(
         namespace=namespace,

@@ -42,7 +42,7 @@ from flowfabric.handlers import (
 )
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.default_fields import default_checksums, without_default_fields
-from flowfabric.handlers.key_functions import is_computed, lock_name, submitted_lock
+from flowfabric.handlers.key_functions import is_computed, lock_name, require_places, submitted_lock
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.handlers.set_order import with_input_digest, with_sorted_sets
 from flowfabric.handlers.templates import Template
@@ -113,6 +113,8 @@ class SubmitOptions(TypedDict, total=False):
     """
     lock: str | Template | Callable[..., str | int | UUID | None] | None
     """The name of the run's lock, or a template or a function for it, replacing the handler's lock."""
+    places: int | None
+    """How many runs may hold the lock while this one does, replacing the handler's ``places``."""
     overlap: OverlapOption | None
     """The policy for unfinished runs with the same lock and handler, replacing the handler's ``overlap``."""
     on_failure: Handler[..., Any] | str | None
@@ -154,6 +156,7 @@ def require_options(options: SubmitOptions) -> None:
             raise refusal(name, value, rule)
     if not is_computed(lock := options.get("lock")):
         lock_name(lock)
+    require_places(options.get("places"))
     overlap_policy(options.get("overlap"))
     failure_hook(options.get("on_failure"))
     names(options.get("budgets"), "budgets")
@@ -271,8 +274,9 @@ class Submissions:
                     command, input_name=input_name_of(value), has_computed_lock=has_computed_lock
                 )
             commands.append(command)
-        if registered is None or registered.lock is not None or own_lock is not None or "overlap" in options:
-            commands = self._with_overlap(commands, registered, options)
+        names_lock = own_lock is not None or "overlap" in options or "places" in options
+        if registered is None or registered.lock is not None or names_lock:
+            commands = _with_places(self._with_overlap(commands, registered, options), registered, options)
         commands = with_ascending_ids(commands) if registered is None and len(commands) > 1 else commands
         if uncompared := self.carried.uncompared:
             return [replace(command, uncompared_tags=uncompared) for command in commands]
@@ -506,6 +510,21 @@ def _is_own(outcome: ExecutionDuplicate, own_id: str | None) -> bool:
     The partition is not compared, because an overlap policy may have moved the execution to another.
     """
     return own_id is not None and outcome.execution_id.endswith(own_id.rpartition(":")[2])
+
+
+def _with_places(
+    commands: list[CreateExecutionArgs], handler: Handler[..., Any] | None, options: SubmitOptions
+) -> list[CreateExecutionArgs]:
+    """Add the submission's own number of places, or else that of its handler."""
+    places = options.get("places")
+    if places is None and handler is not None and handler.places > 1:
+        places = handler.places
+    if places is None:
+        return commands
+    if places > 1 and handler is not None and handler.lock is None and options.get("lock") is None:
+        rule = "given together with a lock, here or at the handler"
+        raise refusal("places", places, rule, rule_is="condition")
+    return [replace(command, places=places) for command in commands]
 
 
 def _chosen_lock(

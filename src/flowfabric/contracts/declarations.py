@@ -12,6 +12,7 @@ from flowfabric.contracts.ids import (
     LaneId,
     Name,
     Namespace,
+    Places,
     Priority,
     TagKey,
     Text,
@@ -57,6 +58,8 @@ class HandlerDeclaration(Value):
     """How a plain input fills the handler's parameters."""
     lock_template: KeyTemplate | None = None
     quota_key_template: KeyTemplate | None = None
+    places: Places = 1
+    """How many runs may hold the lock at once."""
 
 
 class DeclarationPublished(Value):

@@ -28,6 +28,7 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
+    Places,
     PrefixedTagKey,
     PrefixedTags,
     Priority,
@@ -173,6 +174,8 @@ class CreateExecutionArgs(Command[CreateExecutionResult]):
     """The checksums of those classes' defaults. The reduced digest is not compared if one has changed."""
     needs_quota_key: bool = False
     """Whether a worker computes the quota key, because the handler's template could not be filled."""
+    places: Places | None = None
+    """How many executions may hold the lock while this one does. By default the declared number, or one."""
 
     @property
     def overlaps(self) -> bool:

@@ -21,6 +21,7 @@ from flowfabric.contracts.limits import (
     KINDS_PER_WORKER_MAX,
     LANE_BYTES_MAX,
     NAME_CHARS_MAX,
+    PLACES_MAX,
     SAFE_INTEGER_MAX,
     TAG_VALUE_CHARS_MAX,
     TAGS_MAX,
@@ -89,6 +90,7 @@ TagValue: TypeAlias = Annotated[str, Meta(max_length=TAG_VALUE_CHARS_MAX, patter
 Tags: TypeAlias = Annotated[dict[TagKey, TagValue], Meta(max_length=TAGS_MAX)]
 PrefixedTags: TypeAlias = Annotated[dict[PrefixedTagKey, TagValue], Meta(max_length=TAGS_MAX)]
 Capabilities: TypeAlias = frozenset[str]
+Places: TypeAlias = Annotated[int, Meta(ge=1, le=PLACES_MAX)]
 Version: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 Versions: TypeAlias = Annotated[dict[Name, Version], Meta(max_length=KINDS_PER_WORKER_MAX)]
 Kinds: TypeAlias = Annotated[frozenset[Name], Meta(max_length=KINDS_PER_WORKER_MAX)]

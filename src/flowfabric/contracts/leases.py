@@ -340,6 +340,8 @@ class ClaimedWork(Value):
     """The entry that has ended the latest wait, if it was read ahead for the worker in ``cached_by``."""
     lock: str | None = None
     """The lock that the run holds."""
+    places: int = 1
+    """How many runs may hold that lock at once."""
     state_revision: str = ""
     """The revision of the lock's state, or an empty string if the lock has no state."""
     created_at: TimestampMs = 0

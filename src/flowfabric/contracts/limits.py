@@ -79,6 +79,8 @@ WAITPOINTS_PER_SUSPENSION_MAX = 64
 CHILDREN_MAX = 10_000
 CHILDREN_PER_COMMIT = 50
 CHILD_DEPTH_MAX = 100
+PLACES_MAX = 1_000
+"""The maximum number of runs that hold one lock."""
 CONFIRMED_ENTRIES_MAX = 64
 """The maximum number of journal entries that a worker asks the store to confirm when it releases a lease."""
 

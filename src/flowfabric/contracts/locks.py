@@ -1,4 +1,4 @@
-"""Locks, which let the executions that name them run one at a time, and the state that a lock protects."""
+"""Locks, which limit how many executions that name them run at once, and the state that a lock protects."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.ids import AttemptIndex, ExecutionId, LeaseFence, Name, Namespace, Text
+from flowfabric.contracts.ids import AttemptIndex, ExecutionId, LeaseFence, Name, Namespace, Places, Text
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult
 
 
@@ -29,6 +29,8 @@ class RequestLockArgs(Command[LockRequested]):
     fence: LeaseFence
     attempt_index: AttemptIndex
     lock: Name
+    places: Places = 1
+    """The handler's number of places, which applies unless the submitter has given one."""
 
 
 class LockInfo(Value):
@@ -36,12 +38,17 @@ class LockInfo(Value):
 
     name: Name
     holder_id: ExecutionId | None = None
+    """The oldest holder."""
     waiting: int = 0
     """The number of executions that are due and wait for the lock."""
     state: bytes | None = None
     state_encoding: str | None = None
     state_revision: str = ""
     """A digest of the state, or an empty string if there is none."""
+    holder_ids: tuple[ExecutionId, ...] = ()
+    """All holders, the oldest first."""
+    places: int = 1
+    """The lowest number of places among the holders."""
 
 
 class ReadLockArgs(Command[LockInfo]):
@@ -57,9 +64,11 @@ class LockSummary(Value):
     namespace: Namespace
     name: Name
     holder: ExecutionSummary | None
+    """The oldest holder."""
     waiting: int
     """The number of runs that are due and wait for the lock."""
     has_state: bool
+    holder_count: int = 0
 
 
 class LocksPage(Value):
@@ -82,7 +91,7 @@ class ListLocksArgs(Command[LocksPage]):
 
 
 class ListLockQueueArgs(Command[ListExecutionsResult]):
-    """List a lock's holder, and then the first ``limit`` waiting runs in the order of the queue."""
+    """List a lock's holders, and then the first ``limit`` waiting runs in the order of the queue."""
 
     namespace: Namespace
     lock: Name

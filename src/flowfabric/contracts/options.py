@@ -119,6 +119,9 @@ OPTIONS: Final = (
         "text",
         Flag("--lock NAME", "lock that the run holds", "the handler's lock"),
     ),
+    _everywhere(
+        "places", "number", Flag("--places N", "how many runs may hold the lock", "the handler's places")
+    ),
     Option(
         "overlap",
         "overlap",

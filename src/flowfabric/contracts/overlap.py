@@ -70,3 +70,13 @@ class OverlapPolicy(Value):
 def with_size_at_most(policy: OverlapPolicy | None, items: int | None) -> OverlapPolicy | None:
     """Return a policy whose batches have no more items than their handler accepts."""
     return replace(policy, size=items) if policy is not None and items and items < policy.size else policy
+
+
+def require_one_place(places: int | None) -> None:
+    """Raise ``InvalidInput`` if a run whose overlap policy does not queue may share its lock."""
+    if places is not None and places > 1:
+        raise InvalidInput(
+            f'A lock with places={places} has no single run to skip, cancel or join. Use overlap="queue", '
+            "or places=1.",
+            field="overlap",
+        )

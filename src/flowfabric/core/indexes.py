@@ -453,7 +453,7 @@ def kind_scope(namespace: str, kind: str) -> str:
 
 
 def lock_row(record: Record | None) -> IndexRow | None:
-    """Return the outbox row of a lock that is requested, granted or released, or None if there is no change.
+    """Return the outbox row of a lock that is requested or released, or None if there is no change.
 
     The member consists of the record's kind with any ``deferred_order``, the ticket and the lock's identity.
     """
@@ -464,22 +464,30 @@ def lock_row(record: Record | None) -> IndexRow | None:
         member = f"{record.KIND}{use.deferred_order} {record.ticket} {record.lock_id}"
         return DUE_LOCK, "", use.due_since or record.last_transition_at, member
     if type(record) is LockRelease:
-        at, ticket, lock_id = record.due_at, record.ticket, record.lock_id
-    elif type(record) is Lock and record.granting_at is not None:
-        at, ticket, lock_id = record.granting_at, record.holder, record.identity
-    else:
-        return None
-    return DUE_LOCK, "", at, f"{record.KIND} {ticket} {lock_id}"
+        return DUE_LOCK, "", record.due_at, f"{record.KIND} {record.ticket} {record.lock_id}"
+    return None
+
+
+def lock_changes(record: Record | None) -> list[IndexRow]:
+    """Return the outbox rows of a lock's unconfirmed grants, or the ``lock_row`` of any other record."""
+    if type(record) is not Lock:
+        return [] if (row := lock_row(record)) is None else [row]
+    return [
+        (DUE_LOCK, "", holder.granting_at, f"{record.KIND} {holder.ticket} {record.identity}")
+        for holder in record.holders
+        if holder.granting_at is not None
+    ]
 
 
 def _lock_rows(record: Record) -> set[IndexRow]:
-    return set() if (row := lock_row(record)) is None else {row}
+    return set(lock_changes(record))
 
 
 def _listed_lock_rows(lock: Lock) -> set[IndexRow]:
     rows = _lock_rows(lock)
-    if lock.check_at is not None:
-        rows.add((DUE_LOCK_CHECK, "", lock.check_at, f"{lock.KIND} {lock.holder} {lock.identity}"))
+    for holder in lock.holders:
+        if holder.check_at is not None:
+            rows.add((DUE_LOCK_CHECK, "", holder.check_at, f"{lock.KIND} {holder.ticket} {lock.identity}"))
     if lock.indexed:
         # The queue's length is not part of the row, so that joining a queue rewrites no row.
         rank = 0 if lock.waiting else 1 if lock.holder else 2

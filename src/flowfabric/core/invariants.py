@@ -695,8 +695,16 @@ def check_mailbox(mailbox: Waitpoint, pages: Iterable[MailboxPage]) -> Iterator[
 
 
 def check_lock(lock: Lock, waiters: Iterable[LockWaiter], *, has_state: bool) -> Iterator[Finding]:
-    """Check that a lock's queue links all its waiters, and that the lock is in use."""
+    """Check that a lock's queue links all its waiters, and that its places are used but not exceeded."""
     by_ticket, count = {waiter.ticket: waiter for waiter in waiters}, 0
+    holders, first = lock.holders, by_ticket.get(lock.first)
+    if len(holders) > lock.fewest_places:
+        yield (
+            "locks",
+            f"the lock has {len(holders)} holders, but one of them allows only {lock.fewest_places}",
+        )
+    if holders and first is not None and lock.has_room(first.places) and holders[-1].granting_at is None:
+        yield "locks", "the lock has a free place for its first waiter"
     previous, ticket = "", lock.first
     while (waiter := by_ticket.pop(ticket, None)) is not None and waiter.previous == previous:
         previous, ticket, count = ticket, waiter.next, count + 1
@@ -711,7 +719,7 @@ def check_lock(lock: Lock, waiters: Iterable[LockWaiter], *, has_state: bool) ->
 def check_lock_use(execution: Execution, lock: Lock | None, *, is_waiter: bool) -> Iterator[Finding]:
     """Check that an unfinished execution agrees with its lock, and runs only while it holds it."""
     assert execution.lock is not None
-    phase, is_holder = execution.lock.phase, lock is not None and lock.holder == execution.ticket
+    phase, is_holder = execution.lock.phase, lock is not None and lock.holding(execution.ticket) is not None
     is_blocked = any(blocker.kind is BlockerKind.LOCK for blocker in execution.blockers)
     if is_blocked is (phase is LockPhase.HELD):
         yield "locks", f"its lock is {phase}, which does not match its blockers"

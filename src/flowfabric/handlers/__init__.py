@@ -19,7 +19,7 @@ from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.ids import Name
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.limits import RETRIES_DEFAULT
-from flowfabric.contracts.overlap import OverlapPolicy, with_size_at_most
+from flowfabric.contracts.overlap import OverlapPolicy, require_one_place, with_size_at_most
 from flowfabric.contracts.policy import (
     Backoff,
     ExecutionPolicy,
@@ -129,6 +129,7 @@ class Handler(Generic[P, R]):
         store_logs: bool | None = None,
         strict: bool | None = None,
         give_up_on: tuple[str | type[Exception], ...] = (),
+        places: int = 1,
     ) -> None:
         self.function = function
         self.origin = origin_of(function)
@@ -171,6 +172,12 @@ class Handler(Generic[P, R]):
         if self.overlap is not None and lock is None:
             rule = "given together with lock=, which says which runs overlap"
             raise refusal("overlap", str(self.overlap.action), rule, rule_is="condition")
+        self.places = places
+        if places > 1 and lock is None:
+            rule = "given together with lock=, which says which runs share the places"
+            raise refusal("places", places, rule, rule_is="condition")
+        if self.overlap is not None:
+            require_one_place(places)
         self.require_fit_for(self.overlap)
         self.result_type = type_of(function, "return")
         if typing.get_origin(self.result_type) in (Awaitable, Coroutine):

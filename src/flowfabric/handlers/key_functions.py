@@ -7,9 +7,9 @@ from uuid import UUID
 
 from flowfabric.codec import decode_value
 from flowfabric.codec.type_hints import signature_of
-from flowfabric.contracts.ids import Name
+from flowfabric.contracts.ids import Name, Places
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.limits import NAME_CHARS_MAX, PLACES_MAX
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
 from flowfabric.handlers.templates import Template, TemplateKey
@@ -177,3 +177,9 @@ def lock_name(key: object) -> str | None:
     name = str(key) if isinstance(key, (int, UUID)) else key
     require(name, Name, "lock", f"1 to {NAME_CHARS_MAX} characters without control characters")
     return str(name)
+
+
+def require_places(places: object) -> None:
+    """Raise ``InvalidInput`` unless the value of ``places=`` is None or within its limits."""
+    if places is not None:
+        require(places, Places, "places", f"a whole number from 1 to {PLACES_MAX}")

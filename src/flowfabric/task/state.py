@@ -67,6 +67,12 @@ class RunState:
                 "lock=, or use task.note for values that belong to one run.",
                 field="lock",
             )
+        if (places := self._journal.claim.places) > 1:
+            raise InvalidInput(
+                f"task.{method} needs the lock to itself, but the run was submitted with places={places}. "
+                "Submit it with one place, or keep the state under another handler's lock.",
+                field="places",
+            )
         return lock
 
     async def read(self, state_type: Any) -> Any:

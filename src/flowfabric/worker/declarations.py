@@ -158,6 +158,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         priority=clamp_priority(handler.priority),
         policy=handler.policy,
         lock=handler.lock if isinstance(handler.lock, str) else None,
+        places=handler.places,
         overlap=handler.overlap,
         carried_tags=carried_tags,
         arguments_schema="" if signature.binding.lists_arguments else signature.arguments_schema,

@@ -137,7 +137,7 @@ def _with_lock(reason: Reason, facts: Facts) -> Reason:
     assert execution.lock is not None
     holder = execution_of_ticket(lock.holder) if lock is not None and lock.holder else None
     sentence, waiting = "", 0 if lock is None else lock.waiting
-    if lock is not None and lock.holder == execution.ticket:
+    if lock is not None and lock.holding(execution.ticket):
         queue = f", whose queue has {counted(waiting, 'run')}" if waiting else ""
         sentence = f"It holds the lock {lock.name!r}{queue}."
     reason = _extended(reason, sentence, lock=execution.lock.name, lock_holder=holder, lock_waiting=waiting)

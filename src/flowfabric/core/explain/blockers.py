@@ -149,7 +149,7 @@ def _by_lock(facts: Facts) -> Reason:
     execution, lock = facts.execution, facts.lock
     assert execution.lock is not None
     name = execution.lock.name
-    if lock is None or lock.holder in ("", execution.ticket):
+    if lock is None or not lock.holder or lock.holding(execution.ticket):
         sentence = f"About to get the lock {name!r}."
         return Reason(WaitingReason.LOCK_HELD, sentence, _RUN_A_PROCESS, {}, (name,))
     return Reason(

@@ -630,6 +630,8 @@ class Execution(Record, rename=SHORT_NAMES):
     restart_count: int = 0
     round: Round | None = None
     """None until the first restart."""
+    places: int | None = None
+    """How many executions may hold the lock while this one does. None counts as one."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import hashlib
 from binascii import crc_hqx
+from collections.abc import Iterable
 from functools import lru_cache
 
 import msgspec
 
+from flowfabric.contracts.limits import PLACES_MAX
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.partitions import FLOW_PARTITIONS
 from flowfabric.core.records.base import Record
@@ -101,30 +103,75 @@ class NewestRun(Record):
         return self.newest_id
 
 
+class LockHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A ticket that holds a lock."""
+
+    ticket: str
+    places: int = 1
+    granting_at: int | None = None
+    """The time at which the holder was chosen, until its execution is known to have been unblocked."""
+    check_at: int | None = None
+    """When to check that a holder in another partition still wants the lock, if there are waiters."""
+
+
 class Lock(Record):
-    """A lock, with the ends of its queue. It exists only while it has a holder or a state."""
+    """A lock, with the ends of its queue. It exists only while it has a holder or a state.
+
+    The oldest holder is stored in ``holder``, ``places``, ``granting_at`` and ``check_at``, so a lock with
+    one place has the same form in every store format. Only a sole holder can change the state.
+    """
 
     KIND = "lock"
 
     namespace: str
     name: str
     holder: str = ""
-    """The holder's ticket."""
+    """The oldest holder's ticket."""
     first: str = ""
     last: str = ""
     waiting: int = 0
     revision: str = ""
     """A digest of the state, or an empty string if there is none."""
     granting_at: int | None = None
-    """The time at which the holder was chosen, until its execution is known to have been unblocked."""
     indexed: bool = False
     """Whether the ``locks`` index lists the lock. It is false until a lock of an earlier release is used."""
     check_at: int | None = None
-    """When to check that a holder in another partition still wants the lock, if there are waiters."""
+    places: int = 1
+    later_holders: tuple[LockHolder, ...] = ()
 
     @property
     def identity(self) -> str:
         return lock_identity(self.namespace, self.name)
+
+    @property
+    def holders(self) -> tuple[LockHolder, ...]:
+        """All holders, the oldest first."""
+        oldest = LockHolder(self.holder, self.places, self.granting_at, self.check_at)
+        return (oldest, *self.later_holders) if self.holder else ()
+
+    @property
+    def holder_ids(self) -> tuple[str, ...]:
+        """The ids of the holders' executions, the oldest first."""
+        return tuple(dict.fromkeys(execution_of_ticket(holder.ticket) for holder in self.holders))
+
+    @property
+    def fewest_places(self) -> int:
+        """The number of holders that all present holders allow."""
+        return min([self.places, *(holder.places for holder in self.later_holders)])
+
+    def set_holders(self, holders: Iterable[LockHolder]) -> None:
+        """Replace the holders of an editable copy."""
+        oldest, *later = [*holders] or [LockHolder("")]
+        self.holder, self.places, self.granting_at, self.check_at = msgspec.structs.astuple(oldest)
+        self.later_holders = tuple(later)
+
+    def holding(self, ticket: str) -> LockHolder | None:
+        """Return the holder with a ticket, or None."""
+        return next((holder for holder in self.holders if holder.ticket == ticket), None)
+
+    def has_room(self, places: int = PLACES_MAX) -> bool:
+        """Return whether an execution with this number of places may enter, once it is first in the queue."""
+        return not self.holder or 1 + len(self.later_holders) < min(places, self.fewest_places)
 
 
 class LockWaiter(Record):
@@ -140,6 +187,7 @@ class LockWaiter(Record):
     """The order among the runs that became due together because they queue behind a debounced run."""
     previous: str = ""
     next: str = ""
+    places: int = 1
 
     @property
     def identity(self) -> str:

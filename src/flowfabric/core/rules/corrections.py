@@ -70,6 +70,7 @@ def submission_of(execution: Execution, data: bytes) -> CreateExecutionArgs:
         lock=None if use is None else use.name,
         is_handler_lock=use is not None and use.is_handler_lock,
         has_computed_lock=execution.has_computed_lock,
+        places=execution.places,
     )
 
 
@@ -206,7 +207,7 @@ def apply_submission(
     execution.quota_key, execution.owes_admission = submission.quota_key or "", False
     execution.key_indexed = bool(execution.quota_key)
     execution.has_stale_quota_key = computes_quota_key and execution.quota_id is not None
-    execution.has_computed_lock = submission.has_computed_lock
+    execution.has_computed_lock, execution.places = submission.has_computed_lock, submission.places
     use, name = execution.lock, submission.lock
     if use is not None and use.name == name:
         execution.lock = replace(use, is_handler_lock=submission.is_handler_lock)

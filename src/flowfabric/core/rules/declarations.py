@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from flowfabric import errors
 from flowfabric.contracts.declarations import (
     DeclarationPublished,
     DeclarationsDeleted,
@@ -105,6 +106,9 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     newest = declarations[0]
     args = with_filled_templates(args, declarations, may_refuse=DeclaredPart.INPUT in parts)
     args = with_declared_lock(args, newest)
+    if (args.places or 1) > 1 and DeclaredPart.INPUT in parts and not (args.lock or newest.computes_lock):
+        condition = "given together with a lock, here or at the handler"
+        raise errors.InvalidInput(field="places", value=args.places, rule=condition, rule_is="condition")
     return replace(
         args,
         lane_id=newest.lane_id if DeclaredPart.LANE in parts else args.lane_id,
@@ -115,11 +119,13 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
 
 
 def with_declared_lock(args: CreateExecutionArgs, declaration: HandlerDeclaration) -> CreateExecutionArgs:
-    """Fill in the lock and the overlap policy of a submission by name."""
+    """Fill in the lock, its places and the overlap policy of a submission by name."""
     if DeclaredPart.POLICY not in args.declared_parts or (args.lock is None and declaration.lock is None):
         return args
     if args.lock is None:
         args = replace(args, lock=declaration.lock, is_handler_lock=True)
+    if args.places is None and declaration.places > 1:
+        args = replace(args, places=declaration.places)
     carried_tags = tuple(dict.fromkeys(declaration.carried_tags + args.carried_tags))[:TAGS_MAX]
     overlap = args.overlap and with_size_at_most(args.overlap, max_items(declaration.input_schema))
     return replace(args, overlap=overlap or declaration.overlap, carried_tags=carried_tags)

@@ -1,4 +1,4 @@
-"""Locks: a queue of tickets, one holder, and a state that only the holder's completion changes.
+"""Locks: a queue of tickets, its holders, and a state that only a sole holder's completion changes.
 
 A lock and its executions may be in different partitions, so two rules keep them in agreement. ``update_lock``
 writes the lock's side and ``follow_lock`` the execution's side. Each acts on the current state of the other
@@ -8,11 +8,12 @@ from time to time for the pairs that span two partitions.
 
 Invariants:
 
-- An execution is claimable only after ``follow_lock`` has seen its ticket as the holder. The ticket stays the
+- An execution is claimable only after ``follow_lock`` has seen its ticket as a holder. The ticket stays a
   holder until the execution has ended and its handler has stopped.
 - The new state and the release reach the lock in one commit, so the next holder sees the state.
 - An execution joins the queue only when nothing else blocks it, so a delayed execution blocks no other.
-- A ticket whose execution no longer wants the lock is dropped, at the latest when it becomes the holder.
+- A ticket whose execution no longer wants the lock is dropped, at the latest when it becomes a holder.
+- If the first waiter may enter, the newest holder's grant is unconfirmed, and its confirmation admits more.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from flowfabric.core.records import (
     execution_of_ticket,
     key_for,
 )
+from flowfabric.core.records.locks import LockHolder
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.delay import yield_unstarted
@@ -52,6 +54,8 @@ if TYPE_CHECKING:
 
 OVERTAKEN_MAX: Final = 32
 """The maximum number of waiters that a ticket passes because its execution became due before theirs."""
+ADMITTED_MAX: Final = 8
+"""The maximum number of waiters that one command admits. Each needs a load, because the queue is linked."""
 
 CHECK_MS: Final = 60_000
 """The interval at which a lock with waiters checks a holder in another partition."""
@@ -87,6 +91,8 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     due_since = execution.created_at if execution.lease_epoch == 1 and not execution.replay_count else None
     use = request_after(work, execution.forked_lock, args.lock, is_handler_lock=True)
     execution.lock, execution.forked_lock = replace(use, due_since=due_since), None
+    if execution.places is None and args.places > 1:
+        execution.places = args.places
     yield_unstarted(work, execution, LOCK)
     if due_since is not None:
         declared = declarations_in_force(work, execution.namespace, execution.execution_kind)
@@ -131,39 +137,45 @@ def _spans_partitions(lock_id: str, ticket: str) -> bool:
 def update_lock(work: Work, args: UpdateLockArgs) -> Settled:
     """Queue a ticket, confirm that it holds the lock, or withdraw it and pass the lock on."""
     lock, execution = _read_both(work, args)
-    if lock is None or lock.holder != args.ticket:
+    if lock is None or (holder := lock.holding(args.ticket)) is None:
         waiter = _waiter(work, lock, args.ticket)
         if execution is None and lock is not None and waiter is not None:
-            _leave_queue(work, work.edit(lock), waiter)
+            _leave_queue(work, lock := work.edit(lock), waiter)
+            _admit(work, lock)
         elif execution is not None and waiter is None and (row := lock_row(execution)) is not None:
             _join(work, lock, execution, due_since=row[2])
         return _DONE
-    if lock.check_at is not None and lock.check_at <= work.now:
-        _schedule_check(work, lock := work.edit(lock))
+    if holder.check_at is not None and holder.check_at <= work.now:
+        holder = _with_check(work, lock, replace(holder, check_at=None))
+        _replace_holder(lock := work.edit(lock), holder)
     if execution is None:
         release = work.read(LockRelease, args.ticket)
         if release is None or release.due_at <= work.now:
-            _pass_on(work, work.edit(lock), release)
+            _pass_on(work, work.edit(lock), args.ticket, release)
             return _DONE
     elif execution.lock is not None and execution.lock.phase is not LockPhase.HELD:
         return _KEPT
-    if lock.granting_at is not None:
-        work.edit(lock).granting_at = None
+    if holder.granting_at is not None:
+        _replace_holder(lock := work.edit(lock), replace(holder, granting_at=None))
+        if lock.holders[-1].ticket == args.ticket:
+            _admit(work, lock)
     return _DONE
 
 
 def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int) -> None:
     assert execution.lock is not None
-    ticket = execution.ticket
+    ticket, places = execution.ticket, execution.places or 1
     if lock is None:
         work.add(lock := Lock(namespace=execution.namespace, name=execution.lock.name))
     lock = work.edit(lock)
     lock.indexed = True
-    if not lock.holder:
-        lock.holder, lock.granting_at = ticket, work.now
+    if not lock.waiting and lock.has_room(places):
+        lock.set_holders([*lock.holders, LockHolder(ticket, places, granting_at=work.now)])
         return
     before, after = _waiter(work, lock, lock.last), None
-    waiter = LockWaiter(namespace=lock.namespace, lock_id=lock.identity, ticket=ticket, due_since=due_since)
+    waiter = LockWaiter(
+        namespace=lock.namespace, lock_id=lock.identity, ticket=ticket, due_since=due_since, places=places
+    )
     if (use := execution.overlap) is not None and use.earlier_ids:
         waiter.input_order = use.input_order
     for _ in range(OVERTAKEN_MAX):
@@ -177,14 +189,30 @@ def _join(work: Work, lock: Lock | None, execution: Execution, *, due_since: int
     _link(work, lock, before, waiter)
     _link(work, lock, waiter, after)
     lock.waiting += 1
-    if lock.check_at is None:
-        _schedule_check(work, lock)
+    _admit(work, lock)
 
 
-def _schedule_check(work: Work, lock: Lock) -> None:
-    """Set the time at which a lost release would be noticed. ``lock`` must be an editable copy."""
-    needs_check = lock.waiting and _spans_partitions(lock.identity, lock.holder)
-    lock.check_at = work.now + CHECK_MS if needs_check else None
+def _admit(work: Work, lock: Lock) -> None:
+    """Make the first waiters holders while they may enter. ``lock`` must be an editable copy."""
+    for _ in range(ADMITTED_MAX):
+        first = _waiter(work, lock, lock.first) if lock.has_room() else None
+        if first is None or not lock.has_room(first.places):
+            break
+        _leave_queue(work, lock, first)
+        lock.set_holders([*lock.holders, LockHolder(first.ticket, first.places, granting_at=work.now)])
+    if lock.waiting:
+        lock.set_holders(_with_check(work, lock, holder) for holder in lock.holders)
+
+
+def _with_check(work: Work, lock: Lock, holder: LockHolder) -> LockHolder:
+    """Return a holder with a time at which the loss of its release would be noticed, if it needs one."""
+    if holder.check_at is None and lock.waiting and _spans_partitions(lock.identity, holder.ticket):
+        return replace(holder, check_at=work.now + CHECK_MS)
+    return holder
+
+
+def _replace_holder(lock: Lock, holder: LockHolder) -> None:
+    lock.set_holders(holder if other.ticket == holder.ticket else other for other in lock.holders)
 
 
 def _leave_queue(work: Work, lock: Lock, waiter: LockWaiter) -> None:
@@ -205,8 +233,8 @@ def _link(work: Work, lock: Lock, before: LockWaiter | None, after: LockWaiter |
         work.edit(after).previous = "" if before is None else before.ticket
 
 
-def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
-    """Store the holder's new state, and make the first waiter the holder. ``lock`` must be editable."""
+def _pass_on(work: Work, lock: Lock, ticket: str, release: LockRelease | None) -> None:
+    """Store a holder's new state, and give its place to the first waiters. ``lock`` must be editable."""
     if release is not None and release.revision not in (None, lock.revision):
         stored = (
             work.read(LockState, lock.identity) if lock.revision else work.read_new(LockState, lock.identity)
@@ -217,12 +245,9 @@ def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
             work.remove(stored)
         lock.revision = release.revision or ""
     lock.indexed = True
-    first = _waiter(work, lock, lock.first)
-    lock.holder, lock.granting_at = ("", None) if first is None else (first.ticket, work.now)
-    if first is not None:
-        _leave_queue(work, lock, first)
-    _schedule_check(work, lock)
-    if first is None and not lock.revision:
+    lock.set_holders(holder for holder in lock.holders if holder.ticket != ticket)
+    _admit(work, lock)
+    if not lock.holder and not lock.revision:
         work.remove(lock)
 
 
@@ -233,7 +258,7 @@ def _pass_on(work: Work, lock: Lock, release: LockRelease | None) -> None:
 def follow_lock(work: Work, args: FollowLockArgs) -> Settled:
     """Unblock the execution that holds the lock, note whether it is queued, or delete a delivered release."""
     lock, execution = _read_both(work, args)
-    is_holder = lock is not None and lock.holder == args.ticket
+    is_holder = lock is not None and lock.holding(args.ticket) is not None
     if execution is None:
         release = work.read(LockRelease, args.ticket)
         if release is None or is_holder or _waiter(work, lock, args.ticket) is not None:

@@ -23,6 +23,7 @@ from flowfabric.contracts.limits import (
     PRIORITY_MIN,
     SAFE_INTEGER_MAX,
 )
+from flowfabric.contracts.overlap import require_one_place
 from flowfabric.contracts.partitions import FLOW_PARTITIONS, partition_index
 from flowfabric.contracts.policy import ExecutionPolicy
 from flowfabric.contracts.runs import FindRunArgs
@@ -156,6 +157,7 @@ def create_execution(
         if args.lock is None:
             rule = "given together with a lock, which says which runs overlap"
             raise errors.InvalidInput(field="overlap", rule=rule, rule_is="condition")
+        require_one_place(args.places)
         raise NeedsOverlap(args)
     lane = find_lane(work, args.namespace, args.lane_id)
     require_open_lane(lane, args)
@@ -203,7 +205,7 @@ def add_execution(work: Work, args: CreateExecutionArgs) -> Execution:
     """
     execution = checked_execution(work, args)
     execution.input_name, execution.has_computed_lock = args.input_name, args.has_computed_lock
-    execution.input_binding = args.input_binding
+    execution.input_binding, execution.places = args.input_binding, args.places
     if args.needs_quota_key:
         execution.has_stale_quota_key = execution.quota_id is not None
     if args.origin:

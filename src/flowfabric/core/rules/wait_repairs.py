@@ -204,15 +204,20 @@ def _for_lock(work: Work, execution: Execution) -> Iterator[WakeUp]:
     lock_id, ticket = execution.lock_id, execution.ticket
     work.load(key_for(Lock, lock_id), key_for(LockWaiter, f"{lock_id}/{ticket}"))
     lock = work.read(Lock, lock_id)
-    if lock is not None and lock.granting_at is not None and lock.holder == ticket:
+    if lock is not None and (own := lock.holding(ticket)) is not None and own.granting_at is not None:
         return
     if lock is None or work.read(LockWaiter, f"{lock_id}/{ticket}") is None:
         yield WakeUp("lock", FollowLockArgs(lock_id=lock_id, ticket=ticket))
-    elif lock.holder and lock.granting_at is None:
-        holder = work.read(Execution, execution_of_ticket(lock.holder))
-        has_left = holder is None or is_terminal(holder) or holder.ticket != lock.holder
-        if has_left and work.read(LockRelease, lock.holder) is None:
-            yield WakeUp("lock", UpdateLockArgs(lock_id=lock_id, ticket=lock.holder))
+        return
+    # Only the first waiter reads every holder, so that a pass is linear in the number of runs.
+    holders = lock.holders if lock.first == ticket else lock.holders[:1]
+    tickets = [holder.ticket for holder in holders if holder.granting_at is None]
+    runs = work.read_all(Execution, [*map(execution_of_ticket, tickets)])
+    staying = {run.ticket for run in runs if run is not None and not is_terminal(run)}
+    left = [one for one in tickets if one not in staying]
+    for one, release in zip(left, work.read_all(LockRelease, left), strict=True):
+        if release is None:
+            yield WakeUp("lock", UpdateLockArgs(lock_id=lock_id, ticket=one))
 
 
 def _ended(work: Work, execution_ids: Iterable[str]) -> list[Execution]:

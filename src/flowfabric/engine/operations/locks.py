@@ -53,7 +53,7 @@ SEARCHED_MAX: Final = 50
 
 @operation(ReadLockArgs)
 async def read_lock(engine: Context, args: ReadLockArgs, envelope: Envelope) -> LockInfo:
-    """Return a lock's holder and its latest state.
+    """Return a lock's holders and its latest state.
 
     The state of a completed holder may still be on its way to the lock. It is deleted from the holder's
     partition only after it has arrived, so the lock is read again if the holder's partition has none.
@@ -88,12 +88,14 @@ async def read_lock(engine: Context, args: ReadLockArgs, envelope: Envelope) -> 
         state=state.data if isinstance(state, LockState) else None,
         state_encoding=state.encoding if isinstance(state, LockState) else None,
         state_revision=lock.revision if revision is None else revision,
+        holder_ids=lock.holder_ids,
+        places=lock.fewest_places,
     )
 
 
 @operation(ListLocksArgs)
 async def list_locks(engine: Context, args: ListLocksArgs, envelope: Envelope) -> LocksPage:
-    """Return a page of locks with their holders."""
+    """Return a page of locks with their oldest holders."""
     namespaces, next_cursor = await namespaces_in(engine, indexes.LOCKS, envelope.namespace), None
     if args.name is None:
         read = merged(engine, [(indexes.LOCKS, namespace) for namespace in namespaces])
@@ -116,6 +118,7 @@ async def list_locks(engine: Context, args: ListLocksArgs, envelope: Envelope) -
             holder=by_id.get((lock.namespace, execution_of_ticket(lock.holder))),
             waiting=lock.waiting,
             has_state=bool(lock.revision),
+            holder_count=len(lock.holders),
         )
         for lock in locks
     )
@@ -126,7 +129,7 @@ async def list_locks(engine: Context, args: ListLocksArgs, envelope: Envelope) -
 async def list_lock_queue(
     engine: Context, args: ListLockQueueArgs, envelope: Envelope
 ) -> ListExecutionsResult:
-    """Return a lock's holder and its first waiters. A waiter that leaves during the read ends the list early.
+    """Return a lock's holders and first waiters. A waiter that leaves during the read ends the list early.
 
     Raises:
         InvalidInput: the namespace is not the caller's.
@@ -135,8 +138,9 @@ async def list_lock_queue(
     lock = await load_one(engine.store, Lock, lock_identity(args.namespace, args.lock))
     tickets = []
     if lock is not None and lock.holder:
-        tickets, ticket = [lock.holder], lock.first
-        while ticket and len(tickets) <= args.limit:
+        tickets, ticket = [holder.ticket for holder in lock.holders], lock.first
+        limit = len(tickets) + args.limit
+        while ticket and len(tickets) < limit:
             waiter = await load_one(engine.store, LockWaiter, f"{lock.identity}/{ticket}")
             tickets.append(ticket)
             ticket = "" if waiter is None else waiter.next
@@ -154,29 +158,39 @@ def _require_namespace(namespace: str, envelope: Envelope) -> None:
 
 async def find_deadlock(store: Store, execution: Execution) -> tuple[str, ...]:
     """Return the ids of the executions through which an execution waits for itself, or an empty tuple."""
-    paths: dict[str, tuple[str, ...]] = {execution.execution_id: ()}
-    pending = [execution]
+    own_id, pending, seen = execution.execution_id, [execution], {execution.execution_id}
+    stuck: dict[str, list[str]] = {}
     for waiting in islice(pending, SEARCHED_MAX):
-        awaited = await _awaited_by(store, waiting)
-        if execution.execution_id in awaited:
-            return paths[waiting.execution_id]
-        new = [execution_id for execution_id in awaited if execution_id not in paths][:SEARCHED_MAX]
-        paths |= {execution_id: (*paths[waiting.execution_id], execution_id) for execution_id in new}
+        stuck[waiting.execution_id] = awaited = await _awaited_by(store, waiting)
+        seen.update(new := [one for one in awaited if one not in seen][:SEARCHED_MAX])
         others = await load_all(store, Execution, new)
-        pending += [
-            other for other in others if other.namespace == execution.namespace and not is_terminal(other)
-        ]
+        pending += [one for one in others if one.namespace == execution.namespace and not is_terminal(one)]
+
+    # An execution that may share its lock is stuck only if all holders are, because any may make room.
+    sharing = {
+        one.execution_id
+        for one in pending
+        if (one.places or 1) > 1 and one.lock is not None and one.lock.phase is LockPhase.QUEUED
+    }
+    for _ in range(len(stuck)):
+        stuck = {
+            one: awaited
+            for one, awaited in stuck.items()
+            if awaited and (all if one in sharing else any)(other in stuck for other in awaited)
+        }
+
+    paths: list[tuple[str, ...]] = [(own_id,)]
+    for path in paths:
+        if own_id in (awaited := stuck.pop(path[-1], [])):
+            return path[1:]
+        paths += [(*path, other) for other in awaited if other in stuck]
     return ()
 
 
 async def _awaited_by(store: Store, execution: Execution) -> list[str]:
     if execution.lock is not None and execution.lock.phase is LockPhase.QUEUED:
         lock = await load_one(store, Lock, execution.lock_id)
-        return (
-            []
-            if lock is None or lock.holder in ("", execution.ticket)
-            else [execution_of_ticket(lock.holder)]
-        )
+        return [] if lock is None or lock.holding(execution.ticket) else [*lock.holder_ids]
     identities = [f"{execution.execution_id}/{group}" for group in execution.awaited_groups]
     groups = await load_all(store, ChildGroup, identities)
     children = (

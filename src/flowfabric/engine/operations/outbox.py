@@ -32,7 +32,7 @@ from flowfabric.core.indexes import (
     DUE_PENDING_RELEASE,
     DUE_WAITERS,
     OUTBOX,
-    lock_row,
+    lock_changes,
 )
 from flowfabric.core.records import Execution, Key, Lock, LockRelease, Message, key_for
 from flowfabric.core.rules.shared.failure_hooks import FAILED
@@ -184,10 +184,11 @@ def local_lock_changes(
     ]
     members = []
     for key in dict.fromkeys(keys):
-        if (row := lock_row(working_set.current[key])) is not None and row[2] <= working_set.now:
-            _, ticket, lock_id = row[3].split(" ")
-            if is_local(key_for(Lock, lock_id)) and is_local(key_for(LockRelease, ticket)):
-                members.append(row[3])
+        for _, _, due_at, member in lock_changes(working_set.current[key]):
+            _, ticket, lock_id = member.split(" ")
+            sides = key_for(Lock, lock_id), key_for(LockRelease, ticket)
+            if due_at <= working_set.now and all(map(is_local, sides)):
+                members.append(member)
     return members
 
 

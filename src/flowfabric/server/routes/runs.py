@@ -65,6 +65,7 @@ class RunDocument(msgspec.Struct, forbid_unknown_fields=True):
     limits: AmountByDimension | None = None
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
+    places: int | None = None
 
 
 class ManyRuns(msgspec.Struct, forbid_unknown_fields=True):

@@ -80,6 +80,7 @@ class ScheduleDocument(TimingDocument):
     limits: AmountByDimension | None = None
     arguments: msgspec.Raw = NO_VALUE
     """An object of the handler's arguments by name, used instead of ``input``."""
+    places: int | None = None
 
 
 class ScheduleChange(TimingDocument):

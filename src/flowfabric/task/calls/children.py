@@ -30,6 +30,7 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import Role, owner_of, role_of, split
+from flowfabric.core.rules.shared.locks import wait_for_own_lock
 from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import current_lineage, current_members, current_tries, is_inside_step
@@ -283,11 +284,7 @@ class Group:
         """Raise ``InvalidInput`` if the single child is queued for the lock that its submitter holds."""
         lock = self._runtime.claim.lock
         if lock and self._submissions.lock_of(self._handler, self._inputs[0], self._options) == lock:
-            raise errors.InvalidInput(
-                f"The child {self._kind!r} begins only after this run has released the lock {lock!r}, "
-                "so waiting for it would never end. Return without waiting.",
-                field="lock",
-            )
+            raise wait_for_own_lock(f"The child {self._kind!r}", lock, self._runtime.claim.places)
 
     @property
     def has_recorded_result(self) -> bool:

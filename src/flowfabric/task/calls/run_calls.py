@@ -30,6 +30,7 @@ from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.payloads.coded_payloads import MARKER
+from flowfabric.core.rules.shared.locks import wait_for_own_lock
 from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
@@ -253,12 +254,8 @@ class JournalledCalls:
             return
         # In another store or namespace, the same name is another lock.
         info = await sender.execute(ReadLockArgs(namespace=sender.namespace, lock=lock))
-        if info.holder_id == self._runtime.execution_id:
-            raise errors.InvalidInput(
-                f"The run {status.execution_id} begins only after this run has released the lock "
-                f"{lock!r}, so waiting for it would never end. Return without waiting.",
-                field="lock",
-            )
+        if self._runtime.execution_id in (info.holder_id, *info.holder_ids):
+            raise wait_for_own_lock(f"The run {status.execution_id}", lock, self._runtime.claim.places)
 
     async def _until_ended(
         self, journal_key: JournalKey, sender: Sender, awaited: Awaited, deadline: Deadline

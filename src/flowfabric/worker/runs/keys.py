@@ -67,7 +67,7 @@ async def settle_keys(
             # A claim with a stale key has not counted under that key, so an unchanged key must admit it too.
             command = ChangeQuotaKeyArgs(**fields, quota_key=key) if key or claim.stale_quota_key else None
         if command is None and claim.lock is None and lock is not None:
-            command = RequestLockArgs(**fields, lock=lock)
+            command = RequestLockArgs(**fields, lock=lock, places=handler.places)
     except Undecodable as error:
         entries = (await leased.execute(ListStepsArgs(execution_id=claim.execution_id))).steps
         if entries and not (has_begun or claim.has_unchecked_input):

@@ -491,7 +491,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
     if execution.key_seed:
         claim = replace(claim, key_seed=execution.key_seed)
     if (use := execution.lock) is not None:
-        claim = replace(claim, lock=use.name, state_revision=use.revision or "")
+        claim = replace(claim, lock=use.name, places=execution.places or 1, state_revision=use.revision or "")
     has_time_limit = execution.deadline_at is not None or attempt.timeout_at is not None
     has_history = (
         lease.epoch != 1 or execution.replay_count or execution.notes_version or execution.compensations

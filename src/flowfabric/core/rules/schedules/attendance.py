@@ -81,7 +81,7 @@ def first_worker_at(work: Work, schedule: Schedule, at: int) -> int | None:
 
 
 def waits_for_worker(work: Work, run: Execution, at_least_ms: int) -> bool:
-    """Return whether a run, or the holder of the lock that it needs, has waited that long for a worker.
+    """Return whether a run, or the oldest holder of its lock, has waited that long for a worker.
 
     It waits for a worker if it is claimable, has lost its lease, or is blocked because no worker can run it.
     """
