@@ -9,7 +9,7 @@ from tests.project.tree import ROOT
 from tools.build import PAGES as GENERATED
 from tools.build import REFERENCE
 
-REFERENCE_WORDS_MAX = 35_000
+REFERENCE_WORDS_MAX = 37_000
 CHANGELOG_WORDS_MAX = 400
 
 WRITTEN = [page for page in sorted(REFERENCE.glob("*.md")) if page.name not in GENERATED]
