@@ -185,7 +185,7 @@ def _reading_verbs(verbs: Any) -> None:
     verb = _verb(
         verbs,
         "lock",
-        "show a lock's holder, the length of its queue and its state",
+        "show a lock's holders, the length of its queue and its state",
         "locks:show_lock",
         writes=False,
     )

@@ -29,6 +29,7 @@ from flowfabric.contracts.states import (
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core import records
 from flowfabric.core.explain.facts import Facts
+from flowfabric.core.records.locks import LockHolder
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
 SECOND, MINUTE, HOUR, DAY = 1_000, 60_000, 3_600_000, 86_400_000
@@ -142,6 +143,13 @@ def with_lock(base, holder, **fields):
     execution = replace(base.execution, lock=records.LockUse(name="account/7", request_number=1))
     lock = record(records.Lock, name="account/7", holder=holder and f"{holder}~1", waiting=2)
     return replace(base, execution=execution, lock=lock, **fields)
+
+
+def with_places(own, holders, *, base=None, first=ID, granting_at=None):
+    base = with_lock(base or blocked(BlockerKind.LOCK), "")
+    lock = replace(base.lock, first=f"{first}~1")
+    lock.set_holders(LockHolder(f"{one}~1", places, granting_at) for one, places in holders.items())
+    return replace(base, execution=replace(base.execution, places=own), lock=lock)
 
 
 def merged(action, size=0, **fields):
@@ -265,6 +273,14 @@ SITUATIONS = {
     "a lock": with_lock(blocked(BlockerKind.LOCK), OTHER),
     "a lock that is free": with_lock(blocked(BlockerKind.LOCK), ""),
     "a signal, under a lock": with_lock(paid(DAY), ID),
+    "a full lock": with_places(3, {OTHER: 3, THIRD: 2}),
+    "a holder that must be alone": with_places(3, {OTHER: 1}),
+    "a lock to hold alone": with_places(None, {OTHER: 3}),
+    "fewer places than the holders": with_places(2, {OTHER: 3, THIRD: 3}),
+    "a free place": with_places(3, {OTHER: 3}),
+    "a free place, behind a run with fewer": with_places(3, {OTHER: 3}, first=THIRD),
+    "a free place, during a grant": with_places(3, {OTHER: 3}, first=THIRD, granting_at=NOW),
+    "a signal, in one of several places": with_places(3, {OTHER: 3, ID: 3}, base=paid(DAY)),
     "a deadlock": with_lock(blocked(BlockerKind.LOCK), OTHER, deadlock=(OTHER, THIRD)),
     "held back": blocked(BlockerKind.ROUTE, "the key service is unreachable", 30 * SECOND),
     "held back by strictness, and queued": facts(

@@ -67,6 +67,9 @@ async def _show(arguments: Namespace) -> int:
             ("priority", str(declaration.priority)),
             ("capabilities", ", ".join(declaration.capabilities)),
             ("lock", declaration.lock),
+            ("lock template", declaration.lock_template),
+            ("places", str(declaration.places) if declaration.places > 1 else ""),
+            ("quota key template", declaration.quota_key_template),
             ("overlap", declaration.overlap and declaration.overlap.action),
             (
                 "input",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from flowfabric.cli.output import field_lines, print_result, shown_payload
 from flowfabric.cli.session import execute
@@ -18,8 +18,17 @@ if TYPE_CHECKING:
 async def show_lock(arguments: Namespace) -> int:
     """Run ``flowfabric lock``."""
     info = await execute(arguments, ReadLockArgs(namespace=arguments.namespace, lock=arguments.name))
-    fields = [("lock", info.name), ("holder", info.holder_id or "none"), ("waiting", str(info.waiting))]
-    lines = field_lines([*fields, ("state", shown_payload(info.state) or "none")])
+    if info.holder_id and not info.holder_ids:  # An older server sends only ``holder_id``.
+        info = replace(info, holder_ids=(info.holder_id,))
+    fields = [
+        ("lock", info.name),
+        ("places", f"{len(info.holder_ids)} of {info.places} taken" if info.places > 1 else ""),
+        ("holder", info.holder_id or "none"),
+        *(("also held by", holder_id) for holder_id in info.holder_ids[1:]),
+        ("waiting", str(info.waiting)),
+        ("state", shown_payload(info.state) or "none"),
+    ]
+    lines = field_lines(fields)
     return print_result(
         arguments, asdict(info) | {"state": decoded_json(info.state, info.state_encoding)}, *lines
     )

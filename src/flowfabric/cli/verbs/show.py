@@ -288,6 +288,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("tags", ", ".join(f"{key}={value}" for key, value in sorted(report.snapshot.tags.items()))),
         ("lock", report.explanation.details.get("lock")),
         ("lock holder", report.explanation.details.get("lock_holder")),
+        ("lock places", report.explanation.details.get("lock_places")),
         ("overlap", report.explanation.details.get("overlap")),
         ("failure hook", report.explanation.details.get("failure_hook")),
         ("hook of", report.explanation.details.get("hook_of")),

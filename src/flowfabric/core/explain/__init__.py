@@ -81,8 +81,10 @@ def named_executions(facts: Facts) -> list[str]:
     execution, lock = facts.execution, facts.lock
     groups = child_ids(facts), upstream_ids(facts), execution.awaited_executions, facts.deadlock
     ids = [execution_id for group in groups for execution_id in group[:RUNS_NAMED_MAX]]
-    if lock is not None and lock.holder:
-        ids.append(execution_of_ticket(lock.holder))
+    if lock is not None:
+        ids += lock.holder_ids[:RUNS_NAMED_MAX]
+        if lock.has_room():
+            ids.append(execution_of_ticket(lock.first))
     return list(dict.fromkeys(filter(None, (*ids, execution.hook_of, *execution.hook_ids[-1:]))))
 
 
@@ -139,8 +141,12 @@ def _with_lock(reason: Reason, facts: Facts) -> Reason:
     sentence, waiting = "", 0 if lock is None else lock.waiting
     if lock is not None and lock.holding(execution.ticket):
         queue = f", whose queue has {counted(waiting, 'run')}" if waiting else ""
-        sentence = f"It holds the lock {lock.name!r}{queue}."
+        share = f"one of the {lock.fewest_places:,} places of " if lock.fewest_places > 1 else ""
+        sentence = f"It holds {share}the lock {lock.name!r}{queue}."
     reason = _extended(reason, sentence, lock=execution.lock.name, lock_holder=holder, lock_waiting=waiting)
+    if lock is not None and lock.fewest_places > 1:
+        holds_place = lock.holding(execution.ticket) is not None
+        reason = _extended(reason, "", lock_places=lock.fewest_places, holds_place=holds_place)
     if facts.deadlock:
         chain = ", which waits for ".join(map(facts.run, facts.deadlock))
         sentence = f"This is a deadlock: the run waits for {chain}, which waits for this run."

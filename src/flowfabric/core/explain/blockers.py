@@ -148,15 +148,35 @@ def _by_route(facts: Facts, blocker: Blocker) -> Reason:
 def _by_lock(facts: Facts) -> Reason:
     execution, lock = facts.execution, facts.lock
     assert execution.lock is not None
-    name = execution.lock.name
-    if lock is None or not lock.holder or lock.holding(execution.ticket):
+    name, ticket, places = execution.lock.name, execution.ticket, execution.places or 1
+    if (
+        lock is None
+        or not lock.holder
+        or lock.holding(ticket)
+        or (lock.has_room(places) and lock.first in ("", ticket))
+    ):
         sentence = f"About to get the lock {name!r}."
         return Reason(WaitingReason.LOCK_HELD, sentence, _RUN_A_PROCESS, {}, (name,))
-    return Reason(
-        WaitingReason.LOCK_HELD,
-        f"Waiting for the lock {name!r}, which {facts.run(execution_of_ticket(lock.holder))} holds. "
-        f"The lock's queue has {counted(lock.waiting, 'run')}.",
-        "Wait for the holder to end, or cancel it.",
-        {},
-        (name,),
+    if lock.fewest_places == 1:
+        cause = "That run must hold it alone. " if places > 1 else ""
+        advice = "Wait for the holder to end, or cancel it."
+    elif places < lock.fewest_places and not lock.has_room(places):
+        limit = "must hold it alone" if places == 1 else f"allows only {places:,} holders, itself included"
+        cause = f"The lock has {lock.fewest_places:,} places, but this run {limit}. "
+        advice = "Wait for holders to end, or cancel them."
+    elif not lock.has_room():
+        cause = f"Its {lock.fewest_places:,} places are taken. "
+        advice = "Wait for a holder to end, or cancel one."
+    elif lock.holders[-1].granting_at is not None:
+        # The confirmation of this grant admits further waiters, so the first may yet enter.
+        cause, advice = "A place is free, but earlier runs come first. ", _RUN_A_PROCESS
+    else:
+        first = facts.run(execution_of_ticket(lock.first))
+        cause = f"A place is free, but {first} comes first, and allows fewer holders. "
+        advice = "Wait for holders to end, or cancel the first run in the queue."
+    holder_ids = lock.holder_ids
+    sentence = (
+        f"Waiting for the lock {name!r}, which {facts.runs(holder_ids)} hold{'s' * (len(holder_ids) == 1)}. "
+        f"{cause}The lock's queue has {counted(lock.waiting, 'run')}."
     )
+    return Reason(WaitingReason.LOCK_HELD, sentence, advice, {}, (name,))

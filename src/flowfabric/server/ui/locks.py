@@ -1,4 +1,4 @@
-"""The list of locks, and the page of one lock with its holder, its queue and its state."""
+"""The list of locks, and the page of one lock with its holders, its queue and its state."""
 
 from __future__ import annotations
 
@@ -29,13 +29,14 @@ async def locks(request: PageRequest) -> Context:
     namespace = listed.locks[0].namespace
     lock = await request.read(ReadLockArgs(namespace=namespace, lock=name))
     runs = (await request.read(ListLockQueueArgs(namespace=namespace, lock=name))).executions
-    holder = next((run for run in runs if run.execution_id == lock.holder_id), None)
+    holder_ids = {lock.holder_id, *lock.holder_ids}
+    holders = [run for run in runs if run.execution_id in holder_ids]
     explanation = None
-    if holder is not None:
-        explanation = await request.execute(ExplainExecutionArgs(execution_id=holder.execution_id))
+    if holders:
+        explanation = await request.execute(ExplainExecutionArgs(execution_id=holders[0].execution_id))
     return context | {
         "lock": lock,
-        "holder": holder,
+        "holders": holders,
         "explanation": explanation,
-        "queue": [run for run in runs if run is not holder],
+        "queue": [run for run in runs if run.execution_id not in holder_ids],
     }
