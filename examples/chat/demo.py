@@ -17,7 +17,7 @@ from pydantic_ai.messages import ModelMessagesTypeAdapter, ToolReturn
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
-from flowfabric import FlowFabric, FlowFabricError, Run, Task
+from flowfabric import FlowFabric, FlowFabricError, Run, Task, Template
 from flowfabric.codec import Offload
 from flowfabric.integrations.fastapi import error_response, event_stream, find_run, lifespan
 from flowfabric.integrations.pydantic_ai import FlowFabricDurability, emit_tokens, run_agent
@@ -59,7 +59,7 @@ async def declare() -> None:
     await ff.create_budget("chat", hard={"tokens": 5_000_000}, reset_every=86_400)
 
 
-@ff.handler(lock=lambda chat, text: f"chat/{chat}", budgets=["chat"])
+@ff.handler(lock=Template("chat/{chat}"), budgets=["chat"])
 async def turn(task: Task, chat: str, text: str) -> str:
     stored = await task.state(bytes) or b"[]"
     history = ModelMessagesTypeAdapter.validate_json(stored)
