@@ -33,6 +33,8 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.flows import NewEdge, SubmitFlowArgs
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
+from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
 from flowfabric.contracts.leases import (
     ClaimBatchArgs,
     ClaimGrantIssued,
@@ -76,6 +78,7 @@ TOKENS, TOKENS_MAX = 6, 10
 REPORTS = 5
 DUE_IN_MS = 100
 QUORUM = CONTESTANTS - 1
+PLACES = CONTESTANTS - 1
 TURNS = 4
 ROOM = CONTESTANTS * (TURNS - 1) + 1
 """A limit that lets all contestants through in every turn but the last, and then one of them."""
@@ -359,6 +362,69 @@ async def the_others_are_queued(engine: Engine, rounds: list[Round]) -> None:
     """No contestant was lost from the lock's queue."""
     locks = await all_of(engine, [ReadLockArgs(namespace=NAMESPACE, lock=found["lock"]) for found in rounds])
     assert {lock.waiting for lock in locks} == {CONTESTANTS - 1}
+
+
+async def declared(engine: Engine, count: int, **options: Any) -> list[Round]:
+    """A lock and ids as in ``own_ids``, and a kind whose template takes the lock from the input."""
+    field = TemplateField(name="account", path=(TemplateMember(keys=("account",)),))
+    template, kind = KeyTemplate(text="{account}", fields=(field,)), f"kind {new_uuid4()}"
+    declaration = HandlerDeclaration(
+        kind=kind,
+        computes_lock=True,
+        lock_template=template,
+        input_binding=InputBinding(positional=("account",)),
+        **options,
+    )
+    await engine.execute(
+        PublishDeclarationArgs(namespace=NAMESPACE, worker_instance_id="publisher", declaration=declaration)
+    )
+    return [found | {"kind": kind} for found in await own_ids(engine, count)]
+
+
+def create_by_name(round_: Round, number: int) -> Asked:
+    """Each its own, with a lock that only the declaration and the input give."""
+    return msgspec.structs.replace(
+        creation(round_["ids"][number]),
+        execution_kind=round_["kind"],
+        input_payload=msgspec.json.encode(round_["lock"]),
+        payload_encoding="json",
+    )
+
+
+def create_with_places(round_: Round, number: int) -> CreateExecutionArgs:
+    """Each its own, under a lock that has a place for all but one."""
+    return creation(round_["ids"][number], lock=round_["lock"], places=PLACES)
+
+
+async def full_lock(engine: Engine, count: int) -> list[Round]:
+    """A lock whose holders are all claimed, and one waiter."""
+    rounds = await own_ids(engine, count)
+    for found in rounds:
+        earlier = found | {"ids": [new_execution_id() for _ in range(CONTESTANTS)]}
+        for number in range(CONTESTANTS):
+            await all_of(engine, [create_with_places(earlier, number)])
+        answers = await all_of(engine, [claim_own(earlier, number) for number in range(PLACES)])
+        found["earlier"], found["fences"] = earlier["ids"], [answer.work.fence for answer in answers]
+    return rounds
+
+
+def leave_and_join(round_: Round, number: int) -> Asked:
+    """The holders complete and the waiter is cancelled, while each contestant creates its own."""
+    execution_id = round_["earlier"][number]
+    leave = (
+        CompleteExecutionArgs(execution_id=execution_id, fence=round_["fences"][number], attempt_index=0)
+        if number < PLACES
+        else CancelExecutionArgs(execution_id=execution_id, reason="given up", source="operator_override")
+    )
+    return leave, create_with_places(round_, number)
+
+
+async def every_place_is_held(engine: Engine, rounds: list[Round]) -> None:
+    """The holders are the executions that were claimed, and the other one is queued."""
+    for found in rounds:
+        lock = await engine.execute(ReadLockArgs(namespace=NAMESPACE, lock=found["lock"]))
+        states = await all_of(engine, [ReadExecutionStateArgs(execution_id=one) for one in lock.holder_ids])
+        assert (states, lock.waiting) == ([PublicState.ACTIVE] * PLACES, CONTESTANTS - PLACES)
 
 
 def worker(number: int) -> dict[str, Any]:
@@ -676,6 +742,32 @@ KINDS: dict[str, Kind] = {
         check=the_others_are_queued,
     ),
     "skip": Kind(prepare=own_ids, steps=(create_or_skip,), wins=is_a(ExecutionCreated)),
+    "places": Kind(
+        prepare=own_ids,
+        steps=(create_with_places, claim_own),
+        wins=is_a(CandidateClaimed),
+        winners=PLACES,
+        check=every_place_is_held,
+    ),
+    "freed places": Kind(
+        prepare=full_lock,
+        steps=(leave_and_join, claim_own),
+        wins=is_a(CandidateClaimed),
+        winners=PLACES,
+        check=every_place_is_held,
+    ),
+    "template with places": Kind(
+        prepare=functools.partial(declared, places=PLACES),
+        steps=(create_by_name, claim_own),
+        wins=is_a(CandidateClaimed),
+        winners=PLACES,
+        check=every_place_is_held,
+    ),
+    "template with skip": Kind(
+        prepare=functools.partial(declared, overlap=OverlapPolicy(action=OverlapAction.SKIP)),
+        steps=(create_by_name,),
+        wins=is_a(ExecutionCreated),
+    ),
     "admission": Kind(
         prepare=limited, steps=(admission,), wins=is_a(AdmissionGranted), check=one_is_admitted
     ),
