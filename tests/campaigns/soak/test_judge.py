@@ -141,6 +141,12 @@ def crowd(*, recorded):
     ]
 
 
+def visits(order):
+    """Steps that never overlap. Each letter is a step of the run with that name."""
+    tries = [try_of(str(number), step=str(number), execution=name) for number, name in enumerate(order)]
+    return [*(ran(execution=name) for name in sorted({*order})), *(line for one in tries for line in one)]
+
+
 def payments(count):
     return [entry("paid", execution="run", amount=29)] * count
 
@@ -172,6 +178,9 @@ CHECKED = [
     ("cancellation", [A[0], A[1] | {"at": 100}], "unfinished"),
     ("concurrency_quotas", crowd(recorded=2), None),
     ("concurrency_quotas", crowd(recorded=3), "limit"),
+    ("lock_places", visits("abacbc"), None),
+    ("lock_places", [*visits("abacbc"), *try_of("stale", execution="a")[:2]], None),
+    ("lock_places", visits("abcabc"), "limit"),
     ("rate_quotas", [ran(execution="b"), ran(execution="c", at=2)], None),
     ("rate_quotas", [ran(execution="b"), ran(execution="c", at=1.5)], "limit"),
     ("budgets", [*payments(3), entry("usage", case=CASE, tokens=88)], None),

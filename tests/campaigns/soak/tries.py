@@ -19,10 +19,13 @@ def recorded_spans(entries, **fields):
     return [(one.at, ends[one.token]) for one in entries.where("began", **fields) if one.token in recorded]
 
 
+def peak_of(spans):
+    """Return the highest number of spans that overlap."""
+    return max((sum(start <= moment < end for start, end in spans) for moment, _ in spans), default=0)
+
+
 def check_concurrency(entries, limit, **fields):
-    spans = recorded_spans(entries, **fields)
-    peak = max((sum(start <= moment < end for start, end in spans) for moment, _ in spans), default=0)
-    if peak > limit:
+    if (peak := peak_of(recorded_spans(entries, **fields))) > limit:
         yield "limit", f"{peak} ran at once under a limit of {limit}"
 
 
