@@ -3,6 +3,7 @@
 import enum
 import json
 from dataclasses import dataclass, field
+from decimal import Decimal
 from typing import NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
@@ -39,6 +40,20 @@ class Order:
 class Model(pydantic.BaseModel):
     customer: int = pydantic.Field(3, alias="customerId")
     password: pydantic.SecretStr | None = None
+
+
+class Event(pydantic.BaseModel):
+    id: str = pydantic.Field(validation_alias="account_id")
+    owner: int = pydantic.Field(0, validation_alias=pydantic.AliasPath("user", "id"))
+
+
+class Swapped(pydantic.BaseModel):
+    first: int = pydantic.Field(alias="second")
+    second: int = pydantic.Field(alias="first")
+
+
+class Upper(pydantic.BaseModel, alias_generator=str.upper):
+    order: Order
 
 
 class Renamed(msgspec.Struct, rename="upper", omit_defaults=True):
@@ -97,6 +112,8 @@ def app(request):
         (str, "{{{value}}}/{value}", "{value.x}", "{value.x}", "{{value.x}}/{value.x}"),
         (str, "{value}", "007", "007", "007"),
         (UUID, "{value}", ID, str(ID).upper(), str(ID)),
+        (int | UUID, "{value}", ID, str(ID).upper(), str(ID)),
+        (Event, "{value.id}", Event(account_id="a"), {"id": "event", "account_id": "a"}, "a"),
         (Order, "{value.region}/{value.customer}", Order(), {}, "eu/3"),
         (Order | None, "{value.customer}", Order(4), {"customer": 4}, "4"),
         (Model, "{value.customer}", Model(customerId=7), {"customerId": "07"}, "7"),
@@ -150,6 +167,8 @@ def test_a_template_has_only_plain_fields(text):
         (str, "{value.__class__}", "no stored field"),
         (list[Order], "{value.customer}", "no stored field"),
         (Model, "{value.password}", "secret"),
+        (Decimal, "{value}", "several spellings"),
+        (Swapped, "{value.first}", "another field"),
     ],
 )
 def test_a_field_that_no_input_can_fill_is_refused_at_registration(ff, kind, text, cause):
@@ -173,9 +192,25 @@ async def test_an_input_that_gives_no_name_is_refused_and_leaves_its_key_free(ap
         assert await keys_of(app, await stranger(app)("handle", sent, lock="own")) == ("own", "")
 
 
-def test_no_default_factory_is_called(ff):
-    with pytest.raises(InvalidInput, match=r"value\.token"):
-        taking(ff, Order, "{value.token}").lock_of(json.dumps({}).encode(), "json")
+@pytest.mark.parametrize(
+    ("kind", "text", "sent"),
+    [
+        (Order, "{value.token}", {}),
+        (Event, "{value.owner}", {"account_id": "a", "user": {"id": 7}}),
+        (Upper, "{value.order.customer}", {"ORDER": {"CUSTOMER": 7}}),
+    ],
+)
+def test_no_default_is_used_that_the_handler_may_not_get(ff, kind, text, sent):
+    with pytest.raises(InvalidInput, match="needs a text"):
+        taking(ff, kind, text).lock_of(json.dumps(sent).encode(), "json")
+
+
+async def test_a_scheduled_run_has_its_lock_without_a_worker(app):
+    handler = app.handler(lock=ACCOUNT)(book)
+    async with app:
+        await publish(app, handler)
+        schedule = await app.create_schedule("hourly", Every(3600), handler, 7)
+        assert await keys_of(app, await schedule.trigger()) == ("account/7", "")
 
 
 @everywhere

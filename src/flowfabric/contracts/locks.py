@@ -16,7 +16,7 @@ class LockRequested(Value):
 
     execution_id: ExecutionId
     is_late: bool = False
-    """Whether its submitter could have named the lock: it is no scheduled run, failure hook or correction."""
+    """Whether its submitter could have named the lock: it is no scheduled run, hook, replay or correction."""
 
 
 class RequestLockArgs(Command[LockRequested]):

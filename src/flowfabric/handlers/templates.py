@@ -6,9 +6,13 @@ import json
 import string
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime, time, timedelta
+from decimal import Decimal
 from types import NoneType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
+
+from msgspec.structs import replace
 
 from flowfabric.codec import Undecodable, Unencodable, encode_message
 from flowfabric.codec.field_defaults import defaults_of
@@ -65,7 +69,7 @@ class TemplateKey:
         published: the form that the handler's declaration has.
 
     Raises:
-        TypeError: a field names no parameter, no field of the parameter's class, or a secret.
+        TypeError: a field names no parameter or stored field, or names a secret or an ambiguous value.
     """
 
     def __init__(self, option: str, template: Template, parameters: Parameters) -> None:
@@ -109,14 +113,16 @@ def _resolve(prefix: str, name: str, parameters: Parameters) -> TemplateField:
     path, classes = _path_below([shape_of(parameters.type_of(parameter))], below)
     if any(hasattr(one, "get_secret_value") for one in classes):
         raise LookupError("it is a secret, and the name is stored as readable text. Use an id instead")
+    if not classes.isdisjoint((datetime, time, timedelta, Decimal)):
+        raise LookupError("one value of its type has several spellings in JSON. Use a function")
     default = _as_json(parameters.fields.get(parameter, parameters.named[parameter]).default)
     aliases = (alias for alias, own in parameters.aliases.items() if own == parameter)
     return TemplateField(
         prefix=prefix,
         name=name,
         path=(TemplateMember(keys=(parameter, *aliases), default=text_at(default, path)), *path),
-        is_integer=classes == {int},
-        is_uuid=classes == {UUID},
+        is_integer=int in classes and classes <= {int, UUID},
+        is_uuid=UUID in classes and classes <= {int, UUID},
     )
 
 
@@ -131,14 +137,17 @@ def _path_below(shapes: Iterable[Shape], names: list[str]) -> tuple[list[Templat
         return [], {owner.origin for owner in owners}
     name, keys, inner, defaults, positions = names[0], list[str](), list[Shape](), list[Any](), set[int]()
     for owner in owners:
-        field = next((one for one in owner.fields if name in (one.name, *_keys_of(owner, one))), None)
+        named = [one for one in owner.fields if one.name == name]
+        field = next(iter(named or [one for one in owner.fields if name in _keys_of(owner, one)]), None)
         if field is not None:
+            if any(one.key in _keys_of(owner, field) for one in owner.fields if one is not field):
+                raise LookupError(f"an alias of {name!r} is the name of another field. Use a function")
             keys += _keys_of(owner, field)
             inner.append(field.shape)
             config = getattr(owner.origin, "__struct_config__", None)
             if owner.form is Form.TUPLE or (config and config.array_like):
                 positions.add(owner.fields.index(field) + bool(config and config.tag is not None))
-        elif owner.form in (Form.ANY, Form.MAPPING) or _allows_extra(owner.origin):
+        elif owner.form in (Form.ANY, Form.MAPPING) or _config_of(owner).get("extra") == "allow":
             keys.append(name)
             inner.append(owner.arguments[1] if owner.form is Form.MAPPING else shape_of(Any))
         defaults.append(field and _default_of(owner, field))
@@ -146,6 +155,10 @@ def _path_below(shapes: Iterable[Shape], names: list[str]) -> tuple[list[Templat
         known = ", ".join(field.name for owner in owners for field in owner.fields) or "none"
         raise LookupError(f"{name!r} is no stored field. Use one of these, or a function: {known}")
     path, classes = _path_below(inner, names[1:])
+    has_generator = any(_config_of(owner).get("alias_generator") for owner in owners)
+    has_plain_class = any(
+        one.fields and not is_pydantic(one.origin) for shape in inner for one in shape.members
+    )
     # The JSON does not say which class of a union it is, so they must agree.
     texts = {text_at(default, path) for default in defaults}
     member = TemplateMember(
@@ -153,20 +166,26 @@ def _path_below(shapes: Iterable[Shape], names: list[str]) -> tuple[list[Templat
         position=positions.pop() if len(positions) == 1 else None,
         default=texts.pop() if len(texts) == 1 else None,
     )
+    if has_generator and has_plain_class:  # Its fields inherit aliases, so one that seems omitted may not be.
+        path = [replace(one, default=None) for one in path]
     return [member, *path], classes
 
 
 def _keys_of(owner: Shape, field: Field) -> tuple[str, ...]:
-    """Return the JSON keys under which a field is written or read."""
+    """Return the JSON keys under which a field is read or written, in the order of precedence."""
     specifier = field_of(getattr(owner.origin, "__pydantic_fields__", {}).get(field.name))
-    return (field.key,) if specifier is None else (field.key, *specifier.aliases, field.name)
+    return (field.key,) if specifier is None else (*specifier.aliases, field.key, field.name)
 
 
-def _allows_extra(kind: Any) -> bool:
-    return is_pydantic(kind) and kind.model_config.get("extra") == "allow"
+def _config_of(owner: Shape) -> Any:
+    return owner.origin.model_config if is_pydantic(owner.origin) else {}
 
 
 def _default_of(owner: Shape, field: Field) -> Any:
+    info = getattr(owner.origin, "__pydantic_fields__", {}).get(field.name)
+    alias = getattr(info, "validation_alias", None)
+    if any(hasattr(one, "path") for one in getattr(alias, "choices", [alias])):
+        return None  # An `AliasPath` is not followed, so a field that seems omitted may not be.
     if owner.form is Form.RECORD:
         return json.loads(defaults_of(owner.origin).get(field.key, b"null"))
     return _as_json(getattr(owner.origin, "_field_defaults", {}).get(field.name))

@@ -131,11 +131,12 @@ def _arguments(payload: bytes, encoding: str | None, binding: InputBinding) -> A
 
 
 def _usual_spelling(field: TemplateField, text: str) -> str:
-    with suppress(ValueError):
-        if field.is_integer:
-            whole, _, fraction = text.strip().partition(".")
-            return text if fraction.strip("0") else str(int(whole))
-        if field.is_uuid:
+    whole, _, fraction = text.strip().partition(".")
+    if field.is_integer and not fraction.strip("0"):
+        with suppress(ValueError):
+            return str(int(whole))
+    if field.is_uuid:
+        with suppress(ValueError):
             return str(UUID(text))
     return text
 

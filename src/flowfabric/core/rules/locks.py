@@ -97,7 +97,9 @@ def request_lock(work: Work, args: RequestLockArgs) -> LockRequested:
     if due_since is not None:
         declared = declarations_in_force(work, execution.namespace, execution.execution_kind)
         queue_behind_debounced(work, execution, declared[0].carried_tags if declared else (), is_new=False)
-    is_late = not (execution.schedule or execution.hook_of or execution.input_revision)
+    is_late = not (
+        execution.schedule or execution.hook_of or execution.input_revision or execution.replay_count
+    )
     outcome = LockRequested(execution_id=args.execution_id, is_late=is_late)
     store_release_result(execution, lease, attempt, args, outcome)
     return outcome

@@ -25,6 +25,7 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.commands import TickScheduleArgs
 from flowfabric.core.cron import local_time, times_between
 from flowfabric.core.origins import scheduled_origin
+from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.records import (
     KEYRING_ID,
     Execution,
@@ -220,12 +221,13 @@ def submit_run(
     declarations = declarations_in_force(work, schedule.namespace, submission.execution_kind)
     if declarations and template.inherited:
         submission = given_submission(template)
-        # A declaration cannot supply what a function computes from the input. The creator's result is used
-        # if there is one; otherwise the worker computes it.
+        # A declaration cannot supply the result of a function, or of a template over a coded input. The
+        # creator's result is used if there is one; otherwise the worker computes it.
         stored, newest = template.submission, declarations[0]
-        if template.has_lock_function and newest.computes_lock and not newest.lock_template:
+        is_readable = coded_header(stored.input_payload, stored.payload_encoding) is None
+        if template.has_lock_function and newest.computes_lock and not (is_readable and newest.lock_template):
             submission = replace(submission, lock=stored.lock, is_handler_lock=stored.is_handler_lock)
-        if newest.computes_quota_key and not newest.quota_key_template:
+        if newest.computes_quota_key and not (is_readable and newest.quota_key_template):
             submission = replace(submission, quota_key=stored.quota_key)
     ring = work.read_constant(Keyring, KEYRING_ID) if is_regular else None
     submission = replace(
