@@ -7,6 +7,7 @@ from flowfabric.core.indexes import DUE_LOCK_CHECK
 from flowfabric.core.records import lock_identity, quota_identity
 from flowfabric.core.rules.locks import CHECK_MS
 from flowfabric.core.rules.quotas.manage import ADMISSION_CHECK_MS
+from flowfabric.engine.operations.wait_repairs import repair_waits
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.conformance.locks import LOCK, locked, read
@@ -57,6 +58,46 @@ async def test_a_lock_whose_holder_was_lost_passes_on(bed):
     later = await locked(bed, is_near=True)
     await bed.advance(CHECK_MS)
     await bed.claim(later)
+
+
+async def by_timer(bed):
+    await bed.advance(CHECK_MS)
+
+
+async def by_wait_repair(bed):
+    assert await repair_waits(bed.engine) == 1
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("repair", [by_timer, by_wait_repair])
+@pytest.mark.parametrize("position", [1, 2])
+async def test_the_lost_release_of_a_later_holder_frees_only_its_place(bed, repair, position):
+    holders = [await locked(bed, places=3) for _ in range(3)]
+    claim = await bed.claim(holders.pop(position))
+    async with losing(bed.engine, OF_LOCK):
+        await bed.complete(claim)
+    first, _ = [await locked(bed, is_near=True, places=3) for _ in range(2)]
+    with pytest.raises(AssertionError, match="no_lost_wake_up"):
+        await bed.check()
+    await repair(bed)
+    assert ((info := await read(bed)).holder_ids, info.waiting) == ((*holders, first), 1)
+    await bed.claim(first)
+    await bed.check()
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("repair", [by_timer, by_wait_repair])
+async def test_a_later_holder_that_has_lost_its_grant_gets_it_again(bed, repair):
+    oldest, leaving = [await locked(bed, is_near=True, places=2) for _ in range(2)]
+    claim, waiter = await bed.claim(leaving), await locked(bed, places=2)
+    async with losing(bed.engine, partition_of(waiter)):
+        await bed.complete(claim)
+    assert (await read(bed)).holder_ids == (oldest, waiter)
+    with pytest.raises(AssertionError, match="no_lost_wake_up"):
+        await bed.check()
+    await repair(bed)
+    await bed.claim(waiter)
+    await bed.check()
 
 
 async def test_checks_leave_a_sound_queue_as_it_is(bed):

@@ -5,6 +5,7 @@ import random
 import re
 import uuid
 
+from flowfabric import Template
 from flowfabric.contracts import ExecutionPolicy, RetryPolicy
 from flowfabric.contracts.options import OPTIONS
 from flowfabric.engine.ids import deterministic_execution_id
@@ -47,6 +48,7 @@ DRAWS = {
     "quota": lambda chance: chance.choice(QUOTAS),
     "quota_key": lambda chance: f"tenant {chance.randrange(3)}",
     "lock": lambda chance: f"given/{chance.randrange(3)}",
+    "places": lambda chance: chance.choice([1, 2, 5]),
     "overlap": lambda chance: chance.choice(["queue", "skip", "cancel"]),
     "on_failure": lambda chance: chance.choice(HOOKS),
     "execution_id": lambda chance: deterministic_execution_id(str(uuid.UUID(int=chance.getrandbits(128)))),
@@ -126,17 +128,24 @@ class Computed:
         self.prefix = prefix
 
     def __repr__(self):
-        return f"Computed({self.prefix!r})"
+        return f"{type(self).__name__}({self.prefix!r})"
 
     def of(self, call):
         return f"{self.prefix}/{call.account}"
 
-    def function(self, shape):
+    def option(self, shape):
         return {
             "several": lambda account, cents, dry_run: f"{self.prefix}/{account}",
             "single": lambda order, dry_run: f"{self.prefix}/{order['account']}",
             "list": lambda items: f"{self.prefix}/{items[0]['account']}",
         }[shape]
+
+
+class Templated(Computed):
+    """The same name from a ``Template``, which also applies to submitters without the handler."""
+
+    def option(self, shape):
+        return Template(self.prefix + {"several": "/{account}", "single": "/{order.account}"}[shape])
 
 
 def generate(seed, number):
@@ -145,8 +154,10 @@ def generate(seed, number):
     interface = list(INTERFACES)[number // len(DOORS) % len(INTERFACES)]
     declared = draw(chance, ("lane", "priority", "budgets", "limits", "quota", "on_failure"))
     if "quota" in declared and chance.random() < 0.7:
-        declared["quota_key"] = Computed("key")
-    declared["lock"] = chance.choice([None, "fixed", Computed("account"), Computed("account")])
+        declared["quota_key"] = chance.choice([Computed, Templated])("key")
+    declared["lock"] = chance.choice([None, "fixed", Computed("account"), Templated("account")])
+    if declared["lock"] and door != "merge":
+        declared |= draw(chance, ["places"])
     case = Case(
         name=f"seed {seed}, case {number}",
         door=door,
@@ -173,6 +184,8 @@ def generate(seed, number):
         case.submissions[0].flaw = chance.choice([None, None, None, *flaws])
         return case
     case.asks, case.reads_state, case.is_deployed = (chance.random() < share for share in (0.5, 0.3, 0.5))
+    given = (declared, case.submissions[0].options, *case.children)
+    case.reads_state &= all(options.get("places", 1) == 1 for options in given)
     if case.reads_state and correcting.get("keep_journal", True) and chance.random() < 0.4:
         correcting["trust_journal"] = True
     add_correction(chance, case, correcting)
@@ -191,7 +204,10 @@ def add_merges(chance, case):
     """Add submissions whose options are mostly equal, except for their tags and keys."""
     case.merging = chance.choice(["batch", "debounce"])
     case.shape = "list" if case.merging == "batch" else case.shape
-    case.declared["lock"] = "fixed"
+    if case.merging == "batch" or not isinstance(case.declared["lock"], Templated):
+        case.declared["lock"] = "fixed"
+    if case.merging == "batch" and "quota_key" in case.declared:
+        case.declared["quota_key"] = Computed("key")  # A template cannot lead into a batch's list.
     common = draw_options(chance, case, "http", SEPARATING)
     for number in range(chance.randint(2, 4)):
         varied = chance.sample(SEPARATING, chance.choice([0, 0, 1]))
@@ -221,15 +237,17 @@ def draw_call(chance, account):
 def draw_options(chance, case, interface, names):
     options = consistent(case, draw(chance, names))
     if "lock" in options and interface in WITH_HANDLER and chance.random() < 0.4:
-        options["lock"] = Computed("submitter")
+        options["lock"] = chance.choice([Computed, Templated])("submitter")
     return options
 
 
 def consistent(case, options):
     """Leave out the options that need another option, or exclude one."""
+    is_shared = (case.declared | options).get("places", 1) > 1
     is_valid = {
         "key_window": "idempotency_key" in options,
         "quota_key": "quota" in case.declared | options,
-        "overlap": "lock" in options and "execution_id" not in options,
+        "overlap": "lock" in options and "execution_id" not in options and not is_shared,
+        "places": (case.declared | options)["lock"] is not None,
     }
     return {name: value for name, value in options.items() if is_valid.get(name, True)}

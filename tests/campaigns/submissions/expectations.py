@@ -3,15 +3,15 @@
 | door | kept | derived again | refused |
 | --- | --- | --- | --- |
 | submit | nothing | everything | a key with other content |
-| replay | id, key, tags, policy | lock, quota key, questions | a lock that the submitter computed |
-| fork | tags, policy | id, lock, quota key, questions | the same |
+| replay | id, key, tags, policy, places | lock, quota key, questions | a lock that the submitter computed |
+| fork | tags, policy, places | id, lock, quota key, questions | the same |
 | parent | the child's id, successful children | input and options; tags are added | |
 | merge | the equal options, the earliest deadline | input, searchable tags | nothing |
 
 A journal that depends on one lock's state continues under another lock only with ``trust_journal``.
 """
 
-from tests.campaigns.submissions.cases import SEPARATING, WITH_HANDLER, Computed
+from tests.campaigns.submissions.cases import SEPARATING, WITH_HANDLER, Computed, Templated
 
 
 def arguments_of(call):
@@ -25,10 +25,11 @@ def after_submission(case, submission):
     quota_key = options.get("quota_key")
     if isinstance(quota_key, Computed):
         has_key = submission.interface in WITH_HANDLER or submission.interface.endswith("schedule")
-        quota_key = quota_key.of(call) if has_key else None
+        quota_key = quota_key.of(call) if has_key or isinstance(quota_key, Templated) else None
     facts = {
         "arguments": [arguments_of(call)],
         "lock": value_of(options["lock"], call),
+        "places": options.get("places", 1),
         "quota_key": quota_key,
         "tags": given.get("tags", {}),
         "budgets": sorted(options.get("budgets", ())),
@@ -40,6 +41,12 @@ def after_submission(case, submission):
     }
     facts |= {name: options.get(name) for name in ("limits", "quota", "on_failure", "key_window")}
     return facts | {name: given[name] for name in ("idempotency_key", "creator") if name in given}
+
+
+def is_lock_known_at_once(case, submission):
+    """Return whether a submission gets its lock when it is accepted, and not from a worker."""
+    lock = (case.declared | submission.options)["lock"]
+    return type(lock) is not Computed or submission.interface in WITH_HANDLER
 
 
 def must_refuse_correction(case):

@@ -207,7 +207,7 @@ def bound_call(handler, shape, call):
 
 
 def python_options(options, shape):
-    return {name: one.function(shape) if isinstance(one, Computed) else one for name, one in options.items()}
+    return {name: one.option(shape) if isinstance(one, Computed) else one for name, one in options.items()}
 
 
 def flags(options):

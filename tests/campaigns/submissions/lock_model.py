@@ -14,6 +14,7 @@ class Run:
     created_at: int
     due_at: int
     behind: int = 0
+    places: int = 1
 
 
 @dataclass
@@ -22,16 +23,22 @@ class LockModel:
     open: list = field(default_factory=list)
     """The open runs, in the order of their creation."""
     queue: list = field(default_factory=list)
-    """The runs that are due. The first holds the lock."""
+    """The runs that are due, including the holders."""
 
-    def submit(self, kind, overlap, item):
+    @property
+    def holders(self):
+        """The longest beginning of the queue whose length each of its runs allows."""
+        beginnings = (self.queue[:length] for length in range(len(self.queue) + 1))
+        return max((runs for runs in beginnings if all(len(runs) <= run.places for run in runs)), key=len)
+
+    def submit(self, kind, overlap, item, places):
         """Return the runs of which the submitter gets one."""
         same = [run for run in self.open if run.kind == kind]
         if overlap == "skip" and same:
             return same
         if overlap == "cancel":
             self.end(same)
-        unbegun = [run for run in same if run in self.open and run not in self.queue[:1]]
+        unbegun = [run for run in same if run in self.open and run not in self.holders]
         batches = [run for run in unbegun if run.overlap == "batch" and len(run.items) < SIZE]
         ordered = [run for run in unbegun if run.overlap in ("debounce", "queue")]
         if overlap == "batch" and batches:
@@ -45,7 +52,7 @@ class LockModel:
         else:
             behind = ordered[-1].due_at if ordered and overlap in ("debounce", "queue") else 0
             due_at = max(behind, self.now + {"debounce": WAIT_MS, "batch": WITHIN_MS}.get(overlap, 0))
-            self.open.append(run := Run(kind, overlap, [item], self.now, due_at, behind))
+            self.open.append(run := Run(kind, overlap, [item], self.now, due_at, behind, places))
         self.advance(0)
         return [run]
 

@@ -4,6 +4,7 @@ import inspect
 import json
 import random
 import tempfile
+from collections import Counter
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +15,8 @@ import asyncpg
 import httpx
 import msgspec
 
-from flowfabric import Batch, Debounce, FlowFabric, Task
-from flowfabric.contracts import ExecutionPolicy
+from flowfabric import Batch, Debounce, FlowFabric, Task, Template
+from flowfabric.contracts import ExecutionPolicy, ReadLockArgs
 from flowfabric.handlers.overlap import overlap_policy
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
@@ -24,7 +25,7 @@ from tests.campaigns.submissions.lock_model import AT_MOST_MS, SIZE, WAIT_MS, WI
 from tests.support import postgres
 from tests.support.simulations import START
 
-LOCK = "document"
+LOCK, TEMPLATE = "document/7", Template("document/{number}")
 STEPS = 14
 POLICIES = {name: name for name in ("queue", "skip", "cancel")} | {
     "debounce": Debounce(WAIT_MS / 1_000, at_most=AT_MOST_MS / 1_000),
@@ -64,10 +65,12 @@ class Call:
     items: list
     """One item for each submission."""
     options: dict
+    places: int
+    is_templated: bool
 
     @property
     def inputs(self):
-        return [[item] for item in self.items]
+        return [{"items": [item], "number": 7} if self.is_templated else [item] for item in self.items]
 
     @property
     def python_options(self):
@@ -79,8 +82,13 @@ class LockTrial:
 
     def __init__(self, seed, number):
         self.draw, self.model = random.Random(f"{seed}/{number}"), LockModel()
-        self.declared = self.draw.choice([None, *POLICIES])
-        self.log = [f"case {number}, with overlap={self.declared} at the handler"]
+        self.lock, self.shares = (LOCK, TEMPLATE)[number % 2], number % 3 != 2
+        # A template cannot lead into a batch's list.
+        self.policies = [name for name in POLICIES if name != "batch" or self.lock is LOCK]
+        self.declared = self.draw.choice([None, *self.policies])
+        self.places = {"edit": self.draw_places(self.declared or "queue"), "read": self.draw_places("queue")}
+        self.log = [f"case {number}, with lock={self.lock}, overlap={self.declared} and places={self.places}"]
+        self.counts = Counter()
         self.items, self.ids, self.started = iter(range(10**6)), {}, {}
 
     def __str__(self):
@@ -110,8 +118,12 @@ class LockTrial:
             self.started[task.execution_id] = items
             await task.wait_for_signal("finish")
 
-        ff.handler(hold, name="edit", lock=LOCK, overlap=POLICIES.get(self.declared))
-        ff.handler(hold, name="read", lock=LOCK)
+        async def hold_document(task: Task, items: list[int], number: int) -> None:
+            await hold(task, items)
+
+        body = hold_document if self.lock is TEMPLATE else hold
+        for kind, overlap in ("edit", POLICIES.get(self.declared)), ("read", None):
+            ff.handler(body, name=kind, lock=self.lock, overlap=overlap, places=self.places[kind])
 
         @ff.handler
         async def submitter(task: Task, door: str) -> None:
@@ -150,7 +162,9 @@ class LockTrial:
 
     async def finish(self):
         await self.sim.settle()
-        for run in self.model.queue[:1]:
+        await self.compare_holders()
+        if self.model.holders:
+            run = self.draw.choice(self.model.holders)
             self.log.append(f"{run.items} finishes")
             seen = self.started.get(self.ids[run])
             assert seen == run.items, f"its handler got {seen}; these began: {[*self.started.values()]}"
@@ -158,6 +172,15 @@ class LockTrial:
             await self.ff.run(self.ids[run]).result()
             self.model.end([run])
             await self.sim.settle()
+
+    async def compare_holders(self):
+        """Check that the lock lists the model's holders, and that no other open run has begun."""
+        holders = self.model.holders
+        self.counts[f"checks with {len(holders)} holders"] += 1
+        begun = [run for run in self.model.open if self.ids[run] in self.started]
+        assert {*begun} == {*holders}, f"{begun} have begun instead of {holders}"
+        info = await self.sim.engine.execute(ReadLockArgs(namespace=self.ff.namespace, lock=LOCK))
+        assert {*info.holder_ids} == {*map(self.ids.get, holders)}, f"{info} does not list {holders}"
 
     async def submit(self, door):
         count = self.draw.choice([1, 2, 3, 5])
@@ -168,7 +191,7 @@ class LockTrial:
         ids = await self.send(door, app, calls)
         if door == "rolled back":
             return
-        submissions = [(call.kind, call.overlap, item) for call in calls for item in call.items]
+        submissions = [(call.kind, call.overlap, item, call.places) for call in calls for item in call.items]
         for submission, execution_id in zip(submissions, ids, strict=True):
             runs = self.model.submit(*submission)
             if execution_id not in self.ids.values():
@@ -182,7 +205,7 @@ class LockTrial:
         draw, items = self.draw, [next(self.items) for _ in range(count)]
         kind = draw.choice(["edit", "edit", "edit", "read"])
         # If one kind could cancel the holder, the other's claim would race with its next submission.
-        overlap = draw.choice(["queue", "debounce", *POLICIES] if kind == "edit" else ["queue", "skip"])
+        overlap = draw.choice(["queue", "debounce", *self.policies] if kind == "edit" else ["queue", "skip"])
         default = (kind == "edit" and self.declared) or "queue"
         if door in ("child", "member"):
             overlap = default = "queue"
@@ -191,14 +214,20 @@ class LockTrial:
             options["overlap"] = FLAGS.get(overlap, overlap)
         if door not in ("cli lines", "detached", "child", "member") and draw.random() < 0.4:
             options["idempotency_key"] = f"key {items[0]}"
-        return Call(kind, overlap, items, options)
+        places = self.places[kind]
+        if (places > 1 and overlap != "queue") or draw.random() < 0.5:
+            places = options["places"] = self.draw_places(overlap)
+        return Call(kind, overlap, items, options, places, self.lock is TEMPLATE)
+
+    def draw_places(self, overlap):
+        return self.draw.choice([1, 2, 3, 3, 5]) if self.shares and overlap == "queue" else 1
 
     async def send(self, door, app, calls):
         """Return the id that each submission has got."""
         call, post, command = calls[0], self.interfaces.post, self.interfaces.command
         match door:
             case "python":
-                runs = [await app.submit(call.kind, call.items, **call.python_options)]
+                runs = [await app.submit(call.kind, call.inputs[0], **call.python_options)]
             case "many":
                 runs = await app.submit_many(call.kind, call.inputs, **call.python_options)
             case "http":
@@ -207,7 +236,8 @@ class LockTrial:
                 reply = await post("/v1/runs/batch", {"runs": [*map(self.document, calls)]})
                 return [answer["execution_id"] for answer in reply["answers"]]
             case "cli":
-                return (await command("submit", call.kind, str(call.items), *flags(call.options))).split()
+                words = "submit", call.kind, json.dumps(call.inputs[0]), *flags(call.options)
+                return (await command(*words)).split()
             case "cli lines":
                 with tempfile.TemporaryDirectory() as folder:
                     (path := Path(folder, "lines")).write_text("\n".join(map(json.dumps, call.inputs)))
@@ -219,8 +249,8 @@ class LockTrial:
                 return self.submitted
             case "member":
                 flow = app.flow("flow")
-                for value in call.inputs:
-                    flow.add(call.kind, value, name=f"m{value[0]}", **call.python_options)
+                for item, value in zip(call.items, call.inputs, strict=True):
+                    flow.add(call.kind, value, name=f"m{item}", **call.python_options)
                 submitted = await app.submit_flow(flow)
                 runs = [submitted.member(f"m{item}") for item in call.items]
             case _:
@@ -237,7 +267,7 @@ class LockTrial:
         members = self.interfaces.members(call.options, "run")
         if "overlap" in members and call.overlap in FLAGS:
             members["overlap"] = msgspec.to_builtins(overlap_policy(POLICIES[call.overlap]))
-        return {"kind": call.kind, "input": call.items, **members}
+        return {"kind": call.kind, "input": call.inputs[0], **members}
 
     @asynccontextmanager
     async def transaction(self, *, commits):

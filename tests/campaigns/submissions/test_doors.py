@@ -22,7 +22,7 @@ async def test_a_run_has_what_its_door_gives_it(number):
 
 
 async def test_a_parent_fails_if_its_corrected_child_loses_the_lock_whose_state_it_has_read():
-    case = generate(877105, 133)
+    case = generate(877105, 633)
     assert (case.door, case.reads_state, case.declared["lock"]) == ("parent", True, None)
     assert ["lock" in options for options in case.children] == [True, False]
     assert await Trial(case).play() == [], str(case)

@@ -16,7 +16,16 @@ from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
 from flowfabric.testing.dump import differences, dump
 from tests.campaigns.submissions import expectations
-from tests.campaigns.submissions.cases import BUDGETS, HOOKS, INTERFACES, LANES, QUOTAS, Call, Submission
+from tests.campaigns.submissions.cases import (
+    BUDGETS,
+    HOOKS,
+    INTERFACES,
+    LANES,
+    QUOTAS,
+    Call,
+    Submission,
+    Templated,
+)
 from tests.campaigns.submissions.interfaces import (
     PERIOD,
     SCHEDULE,
@@ -106,6 +115,11 @@ class Trial:
             )
             if "deadline" in options:
                 self.check("deadline", record.deadline_at, record.created_at + options["deadline"] * 1_000)
+            is_scheduled = INTERFACES[submission.interface] == "schedule"
+            if expectations.is_lock_known_at_once(self.case, submission) and not (
+                is_scheduled and self.codec
+            ):
+                self.check("number of claims", record.lease_epoch, 1)
             self.check("id", execution_id, options.get("execution_id", execution_id))
         if "idempotency_key" in options:
             self.check("id for a repeated key", await self.send(submission), execution_id)
@@ -124,6 +138,8 @@ class Trial:
         is_outdated = expectations.is_journal_outdated(case, before["lock"], facts["lock"])
         is_unchecked = case.is_encrypted and case.correction.flaw
         computes_lock = case.correction.interface == "python" and not is_unchecked
+        if isinstance(case.declared["lock"], Templated):
+            computes_lock |= not (case.is_encrypted and case.correction.interface.startswith("python"))
         if is_outdated and ("lock" in case.correction.options or computes_lock):
             await self.expect_refusal("a journal of another lock", self.send_correction(original_id))
             return
@@ -299,6 +315,7 @@ class Trial:
             "quota": NAMES.get(policy.quota_policy_id),
             "budgets": sorted(NAMES[budget_id] for budget_id in policy.budget_ids or ()),
             "limits": policy.limits or None,
+            "places": record.places or 1,
             "priority": record.priority,
             "retries": policy.retry_policy and policy.retry_policy.max_retries,
             "on_failure": policy.on_failure and policy.on_failure.kind,

@@ -25,6 +25,7 @@ from flowfabric.core.records import (
     JournalRecord,
     KeyReservation,
     Keyring,
+    Lock,
     LockWaiter,
     MailboxPage,
     PastAttempt,
@@ -430,6 +431,26 @@ async def a_waiter_of_a_lock_that_is_gone(bed):
     waiting = await bed.execution(await bed.create(lock="cart"))
     assert (await audit(bed.engine)).violations == ()
     drop(bed, LockWaiter, f"{waiting.lock_id}/{waiting.ticket}")
+
+
+async def change_places(bed, places, changed):
+    """Create executions with these places, of which two hold the lock, and change the second's number."""
+    ids = [await bed.create(lock="cart", places=number) for number in places]
+    await bed.settle()
+    assert (await audit(bed.engine)).violations == ()
+    lock = await bed.get(Lock, (await bed.execution(ids[0])).lock_id)
+    [second] = lock.later_holders
+    await change(bed, Lock, lock.identity, later_holders=(replace(second, places=changed),))
+
+
+@damage("locks")
+async def more_holders_than_places(bed):
+    await change_places(bed, [2, 2], 1)
+
+
+@damage("locks")
+async def a_waiter_beside_unused_places(bed):
+    await change_places(bed, [3, 2, 3], 3)
 
 
 @damage("kid_ring")

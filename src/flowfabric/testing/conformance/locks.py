@@ -9,11 +9,14 @@ import pytest
 
 from flowfabric import errors
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
 from flowfabric.contracts.locks import LockInfo, ReadLockArgs
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.stores.base import split_tag
 from flowfabric.testing.conformance.base import StoreSuite
+from flowfabric.testing.conformance.declarations import by_name, publishing
 from flowfabric.testing.conformance.stopped_handlers import report
 from flowfabric.testing.harness import NAMESPACE, TTL_MS
 
@@ -56,6 +59,52 @@ class LockConformance(StoreSuite):
                 await bed.complete(claim, writes_state=True, state_payload=(info.state or b"") + b"x")
             assert (await read(bed)).state == b"x" * (position + 1)
             await bed.check()
+
+    @pytest.mark.parametrize("is_near", [True, False])
+    @pytest.mark.parametrize("crashes", [True, False])
+    async def test_the_first_waiter_enters_once_it_and_every_holder_allow(
+        self, bed: Bed, *, is_near: bool, crashes: bool
+    ) -> None:
+        with bed.nothing_delivered() if crashes else nullcontext():
+            ids = [await locked(bed, is_near=is_near, places=places) for places in (3, 2, 3, 1, 3, 3)]
+        for holders in ([0, 1], [0, 2], [0], [3], [4, 5], [4]):
+            await bed.settle()
+            assert (await read(bed)).holder_ids == tuple(ids[position] for position in holders)
+            if holders[0] < 4:
+                assert isinstance(await bed.refused(bed.claiming(ids[4])), errors.ExecutionNotEligible)
+            claim = await bed.claim(ids[holders[-1]])
+            with bed.nothing_delivered() if crashes else nullcontext():
+                await bed.complete(claim)
+            await bed.check()
+        await bed.settle()
+        assert not await bed.store.list_keys("lock/")
+
+    async def test_a_waiter_that_leaves_lets_those_behind_it_into_the_free_places(self, bed: Bed) -> None:
+        ids = [await locked(bed, places=places) for places in (3, 1, 3, 3, 3)]
+        await bed.execute(CancelExecutionArgs(execution_id=ids.pop(1), reason="unwanted"))
+        await bed.settle()
+        assert ((info := await read(bed)).holder_ids, info.waiting) == (tuple(ids[:3]), 1)
+
+    async def test_a_holder_with_several_places_cannot_write_the_state(self, bed: Bed) -> None:
+        claim = await bed.claim(await locked(bed, places=2))
+        async with bed.nothing_changed():
+            with pytest.raises(errors.InvalidInput):
+                await bed.complete(claim, writes_state=True, state_payload=b"x")
+
+    async def test_a_submission_by_name_gets_the_published_template_and_places(self, bed: Bed) -> None:
+        field = TemplateField(prefix="cart/", name="cart", path=(TemplateMember(keys=("cart",)),))
+        template, binding = (
+            KeyTemplate(text="cart/{cart}", fields=(field,)),
+            InputBinding(positional=("cart",)),
+        )
+        await bed.execute(
+            publishing(lock_template=template, computes_lock=True, input_binding=binding, places=2)
+        )
+        bed.forget()
+        ids = [(await bed.execute(by_name(bed, cart))).execution_id for cart in (b"7", b"8", b'"7"', b"7")]
+        assert ((info := await read(bed)).holder_ids, info.waiting) == ((ids[0], ids[2]), 1)
+        assert (await bed.claim(ids[1], lane_id="default")).lock == "cart/8"
+        assert template.text in str(await bed.refused(by_name(bed, b"[]")))
 
     async def test_a_waiter_can_leave_from_any_place_in_the_queue(self, bed: Bed) -> None:
         ids = [await locked(bed) for _ in range(6)]

@@ -12,21 +12,33 @@ from flowfabric.contracts.declarations import (
     WithdrawDeclarationArgs,
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
+from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
 from flowfabric.testing.harness import LANE, NAMESPACE
 from flowfabric.testing.model.draw import WORKERS, Draw, generator
 
 KIND: Final = "declared"
+CART: Final = KeyTemplate(
+    text="cart/{cart}",
+    fields=(TemplateField(prefix="cart/", name="cart", path=(TemplateMember(keys=("cart",)),)),),
+)
+"""For the input 1, this gives a lock that other generators use too."""
 
 
 @generator(PublishDeclarationArgs)
 def publish_declaration(draw: Draw) -> PublishDeclarationArgs:
-    """Publish a handler declaration with one of two versions and one of two input schemas."""
+    """Publish a handler declaration with one of two versions and input schemas, and often with a template."""
+    has_lock = draw.chance(0.7)
     declaration = HandlerDeclaration(
         kind=KIND,
         version=draw.pick((1, 2)),
         input_schema=draw.pick(('{"type":"integer"}', '{"type":"string"}')),
         lane_id=LANE,
         priority=7,
+        input_binding=InputBinding(positional=("cart",)) if has_lock else None,
+        computes_lock=has_lock,
+        lock_template=CART if has_lock else None,
+        places=draw.pick((1, 2, 3)) if has_lock else 1,
     )
     return PublishDeclarationArgs(
         namespace=NAMESPACE, worker_instance_id=draw.pick(WORKERS)[1], declaration=declaration
@@ -53,7 +65,10 @@ def list_declarations(draw: Draw) -> ListDeclarationsArgs:
 
 @generator(CreateExecutionArgs)
 def create_execution_by_name(draw: Draw) -> CreateExecutionArgs:
-    """Submit an execution of ``KIND`` by name, whether or not its input matches the published schema."""
+    """Submit an execution of ``KIND`` by name, whether or not its input fits the schema and the template."""
     return draw.creation(
-        execution_kind=KIND, input_payload=draw.pick((b"1", b'"a"')), declared_parts=tuple(DeclaredPart)
+        execution_kind=KIND,
+        input_payload=draw.pick((b"1", b"1", b'"a"', b'"\\n"')),
+        places=draw.pick((None, None, 2)),
+        declared_parts=tuple(DeclaredPart),
     )

@@ -19,6 +19,7 @@ from flowfabric.testing.harness import NAMESPACE
 from flowfabric.testing.model.draw import Draw, generator
 
 LOCKS: Final = ("cart/1", "cart/2")
+PLACES: Final = (1, 2, 2, 3)
 OVERLAPS: Final = (
     OverlapPolicy(action=OverlapAction.SKIP),
     OverlapPolicy(action=OverlapAction.CANCEL),
@@ -31,6 +32,13 @@ OVERLAPS: Final = (
 def create_execution_with_a_lock(draw: Draw) -> CreateExecutionArgs:
     """Create an execution with one of a few shared locks, sometimes with a delay."""
     return draw.creation(lock=draw.pick(LOCKS), delay_until=draw.later() if draw.chance(0.2) else None)
+
+
+@generator(CreateExecutionArgs)
+def create_execution_with_places(draw: Draw) -> CreateExecutionArgs:
+    """Create an execution that may share its lock, preferably with an execution that allows that too."""
+    shared = [one.lock.name for one in draw.executions() if one.lock is not None and one.places]
+    return draw.creation(lock=draw.pick(shared or LOCKS), places=draw.pick(PLACES))
 
 
 def _overlapping(draw: Draw) -> CreateExecutionArgs:
@@ -73,12 +81,12 @@ def rebind_idempotency_key(draw: Draw) -> RebindIdempotencyKeyArgs:
 @generator(RequestLockArgs)
 def request_lock(draw: Draw) -> RequestLockArgs:
     """Request a lock for a running execution, which may have one already."""
-    return RequestLockArgs(**draw.fenced(draw.running()), lock=draw.pick(LOCKS))
+    return RequestLockArgs(**draw.fenced(draw.running()), lock=draw.pick(LOCKS), places=draw.pick(PLACES))
 
 
 @generator(CompleteExecutionArgs)
 def complete_execution_with_a_state(draw: Draw) -> CompleteExecutionArgs:
-    """Complete an execution and replace or delete the state. An execution without a lock is refused."""
+    """Complete an execution and replace or delete the state. That needs a lock with one place."""
     holders = [execution for execution in draw.executions(Situation.RUNNING) if execution.lock is not None]
     return CompleteExecutionArgs(
         **draw.fenced(draw.pick(holders) if holders else draw.running()),
