@@ -14,6 +14,7 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.executions import CreateExecutionArgs, DeclaredPart
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
+from flowfabric.core.records import KindDeclarations, kind_identity
 from flowfabric.testing.harness import LANE, NAMESPACE
 from flowfabric.testing.model.draw import WORKERS, Draw, generator
 
@@ -65,10 +66,20 @@ def list_declarations(draw: Draw) -> ListDeclarationsArgs:
 
 @generator(CreateExecutionArgs)
 def create_execution_by_name(draw: Draw) -> CreateExecutionArgs:
-    """Submit an execution of ``KIND`` by name, whether or not its input fits the schema and the template."""
+    """Submit an execution of ``KIND`` by name, whether or not its input matches the published schema."""
     return draw.creation(
         execution_kind=KIND,
-        input_payload=draw.pick((b"1", b"1", b'"a"', b'"\\n"')),
+        input_payload=draw.pick((b"1", b'"a"')),
         places=draw.pick((None, None, 2)),
         declared_parts=tuple(DeclaredPart),
     )
+
+
+@generator(CreateExecutionArgs)
+def create_execution_with_a_template(draw: Draw) -> CreateExecutionArgs:
+    """Submit an execution by name once a template is published, with an input that fits its schema."""
+    record = draw.world.find(KindDeclarations, kind_identity(NAMESPACE, KIND))
+    templated = [one for one in record.in_force if one.lock_template] if record else []
+    schema = draw.one_of(templated, PublishDeclarationArgs).input_schema
+    payload = b"1" if "integer" in schema else draw.pick((b'"1"', b'"2"', b'"\\n"'))
+    return draw.creation(execution_kind=KIND, input_payload=payload, declared_parts=tuple(DeclaredPart))
