@@ -370,6 +370,7 @@ def test_a_creation_has_no_fields_that_submissions_cannot_give() -> None:
         "default_checksums",
         "deadline_ms",
         "may_be_awaited",
+        "needs_quota_key",
     }
     renamed = {
         "lane_id": "lane",

@@ -64,6 +64,7 @@ EXAMPLES = {
     "quota": "tenants",
     "quota_key": "acme",
     "lock": "account/7",
+    "places": 1,
     "overlap": "skip",
     "on_failure": "apologise",
     "execution_id": new_execution_id(),

@@ -128,7 +128,7 @@ def test_a_command_inside_another_passes_the_codecs():
     }
     assert_complete(
         nested,
-        {f"{kind.__name__}.{field}" for kind, field in codecs._LISTED.items()},
+        {f"{kind.__name__}.{field}" for kind, field in codecs.LISTED_SUBMISSIONS.items()},
         {"the layer finds it by name": "CreateScheduleArgs.submission DeclareScheduleArgs.submission"},
     )
 

@@ -186,7 +186,7 @@ async def test_no_route_shows_a_secret_that_an_earlier_release_has_stored(ff, si
 
 def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
     values = {"continuation_metadata_pointer", "cursor", "description", "full_name", "lineage"}
-    values |= {"payload", "question", "settings"}
+    values |= {"payload", "question", "settings", "default", "prefix", "suffix"}
     masked_by_the_worker = {"unreached_steps"}
 
     def is_text(hint):

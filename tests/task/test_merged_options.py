@@ -35,7 +35,13 @@ SEPARATING = {
     "overlap": Batch(9, within=1),
     "on_failure": "hook",
 }
-SHARING = {"tags": {"customer": "2"}, "idempotency_key": "key", "key_window": 60, "creator": "ann"}
+SHARING = {
+    "tags": {"customer": "2"},
+    "idempotency_key": "key",
+    "key_window": 60,
+    "creator": "ann",
+    "places": 1,
+}
 
 
 async def echo(items: list) -> list:

@@ -33,6 +33,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
         "quota": "api",
         "quota_key": "customer 7",
         "lock": "account 7",
+        "places": 3,
         "on_failure": "report",
     }
     own = {"idempotency_key", "key_window", "execution_id", "creator", "delay", "overlap"}
@@ -43,6 +44,7 @@ async def test_a_fork_keeps_every_option_that_does_not_name_or_delay_one_submiss
     original, copy = [await load_one(sim.engine.store, Execution, one.execution_id) for one in (run, fork)]
     for name in ("lane_id", "priority", "deadline_at", "policy", "quota_key", "capabilities", "lock_id"):
         assert getattr(copy, name) == getattr(original, name), name
+    assert copy.places == 3
     assert original.tags.items() < copy.tags.items()
     assert (copy.keyed_until, copy.blockers) == (None, ())
 
