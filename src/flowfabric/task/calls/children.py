@@ -30,10 +30,10 @@ from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import Role, owner_of, role_of, split
-from flowfabric.core.rules.shared.locks import wait_for_own_lock
 from flowfabric.handlers import unbound
 from flowfabric.handlers.set_order import with_input_digest
 from flowfabric.reruns.branches import current_lineage, current_members, current_tries, is_inside_step
+from flowfabric.task.calls.own_lock import wait_for_own_lock
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.journal import waits_label
 from flowfabric.task.journal.reserved_blocks import open_block_ids

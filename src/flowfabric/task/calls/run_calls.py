@@ -30,7 +30,6 @@ from flowfabric.contracts.words import unknown_words_kept
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.payloads.coded_payloads import MARKER
-from flowfabric.core.rules.shared.locks import wait_for_own_lock
 from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import may_pass
@@ -40,6 +39,7 @@ from flowfabric.reruns.calls import current_call, engine_code
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.lifetimes.unwinding import is_ending
 from flowfabric.task.calls.deadlines import Deadline
+from flowfabric.task.calls.own_lock import wait_for_own_lock
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.waits import Wait
 from flowfabric.task.matching.fingerprints import digest_of

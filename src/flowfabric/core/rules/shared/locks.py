@@ -203,16 +203,6 @@ def refuse_lock_of_ancestor(work: Work, parent: Execution | None, name: str) -> 
         parent = None if parent.parent_id is None else work.read_unchecked(Execution, parent.parent_id)
 
 
-def wait_for_own_lock(awaited: str, name: str, places: int) -> errors.InvalidInput:
-    """Return the refusal of a holder's wait for a run that needs its lock. ``awaited`` names that run."""
-    problem = (
-        f"begins only after this run has released the lock {name!r}, so waiting for it would never end"
-        if places == 1
-        else f"needs a place of this run's lock {name!r}, and would get none if all holders waited like this"
-    )
-    return errors.InvalidInput(f"{awaited} {problem}. Return without waiting.", field="lock")
-
-
 def refuse_second_state_change(execution: Execution, lock: str | None) -> None:
     """Raise ``ReplayNotAllowed`` if a replay or a fork that keeps recorded steps would set the state again.
 
