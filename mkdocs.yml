@@ -72,6 +72,7 @@ nav:
       - fastapi.md
       - model-sdks.md
       - pydantic-ai.md
+      - mcp.md
       - transactions.md
       - database-steps.md
       - declarations.md
@@ -122,6 +123,7 @@ nav:
           - reference/fastapi.md
           - reference/model-sdks.md
           - reference/pydantic-ai.md
+          - reference/mcp.md
           - reference/transactions.md
           - reference/database-steps.md
           - reference/declarations.md

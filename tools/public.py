@@ -30,6 +30,7 @@ PUBLIC = {
     "flowfabric.integrations.django": Module("Django: tasks, submissions and exactly-once steps", API),
     "flowfabric.integrations.httpx": Module("a durable HTTP client for any SDK", API),
     "flowfabric.integrations.httpx2": Module("the same client for SDKs that need HTTPX2", API),
+    "flowfabric.integrations.mcp": Module("durable calls of MCP tools", API),
     "flowfabric.integrations.pydantic_ai": Module("durable Pydantic AI agents", API),
     "flowfabric.observability.metrics": Module("Prometheus metrics", API, "Metrics"),
     "flowfabric.observability.tracing": Module("OpenTelemetry traces", API, "Tracing"),

@@ -12,10 +12,10 @@ from tests.project.tree import ROOT
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 
-# The lowest Pydantic AI needs more than the lowest of our other extras, so it has an environment of its own.
+# The lowest Pydantic AI and MCP need more than the lowest of our other extras, so each has an environment.
 ENVIRONMENTS = {
     "main": (
-        sorted(set(EXTRAS) - {"dev", "pydantic-ai"}),
+        sorted(set(EXTRAS) - {"dev", "mcp", "pydantic-ai"}),
         [
             "tests/contracts",
             "tests/server/test_wire.py",
@@ -28,9 +28,11 @@ ENVIRONMENTS = {
             "tests/cli/verbs/test_schedules.py",
             "tests/client/transactions",
             "--ignore=tests/integrations/agents",
+            "--ignore=tests/integrations/mcp_tools",
             "--ignore=tests/integrations/sdks",
         ],
     ),
+    "mcp": (["mcp"], ["tests/integrations/mcp_tools"]),
     "pydantic-ai": (["pydantic-ai"], ["tests/integrations/agents"]),
 }
 """The extras that are pinned together, and the tests that run with them."""
@@ -62,6 +64,7 @@ def passes(extras: list[str], tests: list[str], folder: Path) -> bool:
         "langchain",
         "mypy",
         "ollama",
+        "openai-agents",
         "playwright",
         "ruff",
         "schemathesis",

@@ -58,6 +58,7 @@ async def test_only_a_task_outside_steps_is_named_for_keeping_the_slot(ff, sim, 
     socket.set_result(None)
     await sim.settle()
     assert [one.code for one in sim.warnings] == ([] if is_in_step else ["slot_kept"])
+    assert all("MCPTools" in one.message for one in sim.warnings)
 
 
 @pytest.mark.parametrize(

@@ -30,8 +30,9 @@ from flowfabric.task.stored_errors.exceptions import StepFailure, error_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
-    from contextlib import AbstractContextManager
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
+    from flowfabric.handlers.dependencies import Dependency
     from flowfabric.task.base import TaskBase
     from flowfabric.task.journal.failures import Failure
     from flowfabric.task.runtime import Runtime
@@ -170,6 +171,16 @@ class Integration:
         if not task.done():
             parent.run.add(task, branch)
         return task
+
+    def borrow(
+        self, dependency: Dependency, *, retire_on: tuple[type[Exception], ...]
+    ) -> AbstractAsyncContextManager[Any]:
+        """Return a block, for use inside a step, that yields the value of a worker-scoped dependency.
+
+        If the block raises an error in ``retire_on``, later blocks get a new value, and the old one is closed
+        after its last user.
+        """
+        return self._runtime.borrow(dependency, retire_on)
 
     def block_on(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """In a sync handler's thread, run a coroutine in the worker's loop and return its result."""

@@ -36,12 +36,14 @@ from flowfabric.task.state import RunState
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from flowfabric.client.submissions import Submissions
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.contracts.rounds import NextRound
     from flowfabric.handlers import Handler
+    from flowfabric.handlers.dependencies import Dependency
     from flowfabric.handlers.failures import Ending
     from flowfabric.reruns.branches import BranchingRun
     from flowfabric.task.journal.deployment import Deployment
@@ -101,6 +103,7 @@ class Runtime:
         earlier_attempt: the value of ``task.attempt``, if a rollback re-runs an attempt before the last.
         arguments: the handler's decoded input, by parameter.
         dependencies: the values of its dependencies, by parameter.
+        borrow: the worker's ``Providers.borrow``.
     """
 
     has_read_lease = has_varying_result = False
@@ -111,6 +114,7 @@ class Runtime:
     last_outcome_at: int | None = None
     arguments: Mapping[str, Any] = MappingProxyType({})
     dependencies: Mapping[str, Any] = MappingProxyType({})
+    borrow: Callable[[Dependency, tuple[type[Exception], ...]], AbstractAsyncContextManager[Any]]
 
     def __init__(
         self,

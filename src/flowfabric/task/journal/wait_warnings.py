@@ -46,5 +46,6 @@ def warn_of_kept_slot(claim: ClaimedWork, functions: Iterable[str]) -> None:
         Code.SLOT_KEPT,
         f"the handler {claim.execution_kind!r} of {claim.execution_id} is waiting, but keeps its worker "
         f"slot for tasks that are in no step: {', '.join(sorted(set(functions)))}",
-        "Move that work into a step, or open a client that has its own tasks in a worker-scoped dependency",
+        "Move that work into a step, or open a client that has its own tasks in a worker-scoped dependency; "
+        "for an MCP session, use flowfabric.integrations.mcp.MCPTools",
     )

@@ -82,6 +82,21 @@ class Providers:
             await scope.values(self.common, ())
             yield await scope.values(needs, ())
 
+    @asynccontextmanager
+    async def borrow(
+        self, dependency: Dependency, retire_on: tuple[type[Exception], ...]
+    ) -> AsyncIterator[Any]:
+        """Yield the value of a worker-scoped dependency, and retire it if the block raises a listed error."""
+        async with _Scope(self, None) as scope:
+            value = await self.shared(dependency, (), scope)
+            try:
+                yield value
+            except retire_on:
+                # Another user may have retired this value already, and opened its successor.
+                if (shared := self._current.get(dependency.key)) is not None and scope in shared.users:
+                    self._retire(shared)
+                raise
+
     async def shared(self, dependency: Dependency, within: tuple[Provider, ...], user: _Scope) -> Any:
         """Return the value of a worker-scoped dependency, opening it on first use.
 
