@@ -35,6 +35,7 @@ ARGUMENTS = {
     },
     "submit": "order",
     "lock": "door",
+    "completion": "bash",
     "cost": "--by customer",
     "fork": "{run} charge",
     "approvals revoke": "{run} approval ana",

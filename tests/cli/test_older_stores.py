@@ -85,6 +85,7 @@ READERS = {
 """The commands that open a store to read it, with their arguments."""
 WITHOUT_ENGINE = {
     "init": "starter.py",
+    "completion": "bash",
     "new-token": "ana --role read",
     "schedule next": "@daily",
     "backup": "copy.db",

@@ -91,6 +91,14 @@ def test_the_examples_of_the_help_are_valid_commands() -> None:
         assert parse_arguments(words).verb == words[0]
 
 
+def test_help_lists_every_command_once_under_a_task(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--help"]) == 0
+    commands = capsys.readouterr().out.partition("\ncommands:\n")[2]
+    assert commands.startswith("  develop:\n    init ")
+    listed = re.findall(r"^    (\S+)", commands, re.MULTILINE)
+    assert sorted(listed) == sorted(verb_parsers(build_parser())), "see COMMAND_GROUPS in cli/guides.py"
+
+
 def test_help_names_the_exit_codes_and_the_environment(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     printed = capsys.readouterr().out

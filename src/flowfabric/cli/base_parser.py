@@ -57,7 +57,8 @@ class Parser(argparse.ArgumentParser):
         if value.startswith("--"):
             if "action" not in options:
                 options = {"action": CheckedOption, "nargs": 0, "const": True, "default": False, **options}
-            return self.add_argument(value, help=text, **options)
+            # Unlike the parser, its group builds no help formatter for each flag, which shortens every start.
+            return self._optionals.add_argument(value, help=text, **options)
         if flag:
             options.setdefault("action", CheckedOption)
         if value.startswith("["):

@@ -15,6 +15,19 @@ common tasks:
   replay failed runs          flowfabric replay --state failed --since 1d
   get an alert for a failure  flowfabric kinds --help"""
 
+COMMAND_GROUPS: Final = {
+    "develop": "init dev check openapi completion",
+    "start work": "worker submit flow schedule",
+    "inspect a run": "show explain steps logs tail note",
+    "search and report": "list kinds cost export events log",
+    "answer a run": "approvals approve refuse signal ask link token",
+    "stop and repair runs": "cancel pause unpause replay fork waive delete",
+    "limit and route work": "budget quota lock lane workers declarations",
+    "serve over HTTP": "server new-token keys",
+    "maintain the store": "migrate backup audit retention sweep-blobs",
+}
+"""The commands by task, as ``flowfabric --help`` lists them."""
+
 _ALERTS: Final = """\
 alerts for a handler's first failure:
   A failure hook is a handler that is submitted for every run that ends
@@ -56,6 +69,14 @@ examples:
 
 The actor is the API token's name, or the user name of a command that opens the
 store itself. The reason is the note that was given with --because.""",
+    "completion": """\
+Save the script, and save it again after an upgrade:
+  flowfabric completion bash > ~/.flowfabric.bash
+  flowfabric completion zsh > ~/.flowfabric.zsh
+
+Then load it:
+  source ~/.flowfabric.bash        # in ~/.bashrc
+  eval "$(<~/.flowfabric.zsh)"     # in ~/.zshrc, after compinit""",
     "kinds": _ALERTS,
     "worker": _ALERTS,
     "server": _ALERTS,
@@ -68,3 +89,16 @@ class GuideFormatter(argparse.HelpFormatter):
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
         return textwrap.indent(text, indent) if "\n" in text else super()._fill_text(text, width, indent)
+
+
+class OverviewFormatter(GuideFormatter):
+    """The formatter of ``flowfabric --help``, which lists the commands by task."""
+
+    def _format_action(self, action: argparse.Action) -> str:
+        if action.nargs != argparse.PARSER:
+            return super()._format_action(action)
+        entries = {one.dest: self._format_action(one) for one in self._iter_indented_subactions(action)}
+        return "\n".join(
+            f"  {task}:\n" + "".join(entries[name] for name in names.split())
+            for task, names in COMMAND_GROUPS.items()
+        )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 from flowfabric.cli import values
 from flowfabric.cli.base_parser import ActionParser, KeyChoice, Parser, RunParser, as_sentence, common_options
 from flowfabric.cli.exits import EXIT_CODES
-from flowfabric.cli.guides import COMMON_TASKS, EPILOGS, GuideFormatter
+from flowfabric.cli.guides import COMMON_TASKS, EPILOGS, GuideFormatter, OverviewFormatter
 from flowfabric.cli.options import given_options, misplaced_option
 from flowfabric.cli.project import Project, adapt_parser
 from flowfabric.contracts.options import Form, Subject, flags_of
@@ -82,7 +82,7 @@ def build_parser() -> Parser:
         prog=PROGRAM,
         description=f"Durable execution: run workers, and submit, inspect and manage runs.\n\n{COMMON_TASKS}",
         epilog=_epilog(),
-        formatter_class=GuideFormatter,
+        formatter_class=OverviewFormatter,
         parents=[common_options()],
         allow_abbrev=False,
     )
@@ -133,6 +133,10 @@ def _epilog() -> str:
 def _running_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "init", "create a starter app", "dev:init", writes=False)
     verb.add("[FILE]", "the Python file to create", default="app.py", shown="app.py")
+
+    summary = "print a script that completes commands and options in a shell"
+    verb = _verb(verbs, "completion", summary, "completion:print_script", writes=False)
+    verb.add("SHELL", "bash or zsh", choices=("bash", "zsh"))
 
     summary = "run an app with the web page and a worker that reloads when code changes"
     verb = _verb(verbs, "dev", summary, "dev:dev", writes=True)
