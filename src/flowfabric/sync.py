@@ -82,14 +82,21 @@ class FlowFabric(HandlerRegistry):
         self.tracing = self._app.tracing
 
     submit_flow = blocking_twin(FlowRun, AsyncFlowFabric.submit_flow, is_journalled=True)
+    """Submit a flow atomically: either all its members and joins are stored, or none."""
     # The `type: ignore` is needed because mypy complains that the `**options` of `create_budget` could
     # contain a key named `self`.
     create_budget = blocking_twin(Budget, AsyncFlowFabric.create_budget, is_journalled=True)  # type: ignore[arg-type]
+    """Create a budget, unless an identical budget already exists."""
     create_quota = blocking_twin(Quota, AsyncFlowFabric.create_quota, is_journalled=True)
+    """Create a quota policy, unless an identical policy already exists."""
     pause_lane = blocking(AsyncFlowFabric.pause_lane)
+    """Stop workers from claiming runs from a lane."""
     drain_lane = blocking(AsyncFlowFabric.drain_lane)
+    """Reject new submissions to a lane with ``LaneClosed``, but let workers finish its runs."""
     disable_lane = blocking(AsyncFlowFabric.disable_lane)
+    """Reject new submissions to a lane, and stop workers from claiming runs from it."""
     resume_lane = blocking(AsyncFlowFabric.resume_lane)
+    """Reopen a lane, so that it accepts submissions and workers claim runs from it again."""
 
     if TYPE_CHECKING:
         # The type of `blocking_twin` cannot carry overloads.
@@ -144,14 +151,17 @@ class FlowFabric(HandlerRegistry):
         ) -> Schedule: ...
 
         def create_schedule(self, *args: Any, **options: Any) -> Schedule:
-            """Create a schedule; see ``flowfabric.FlowFabric.create_schedule``."""
+            """Create a schedule that submits runs at recurring times, unless the schedule already exists.
+
+            See ``flowfabric.FlowFabric.create_schedule``.
+            """
 
     else:
         create_schedule = blocking_twin(Schedule, AsyncFlowFabric.create_schedule, is_journalled=True)
 
     @property
     def engine(self) -> Engine:
-        """The engine, which executes any command in ``flowfabric.contracts``.
+        """The engine, which can execute any command in ``flowfabric.contracts``.
 
         Raises:
             RuntimeError: the app is not started; use ``with``.
@@ -176,11 +186,14 @@ class FlowFabric(HandlerRegistry):
             raise
 
     def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
-        """Register a function that runs whenever the app opens its store; see ``flowfabric.FlowFabric``."""
+        """Register a function to run whenever the app opens its store.
+
+        See ``flowfabric.FlowFabric``.
+        """
         return self._app.on_start(function)
 
     def stop(self) -> None:
-        """Finish the commands in flight and close the store.
+        """Finish the commands in flight and close the store, within ten seconds.
 
         Calls nest: if ``start`` was called several times, the store stays open until ``stop`` has been called
         as many times.
@@ -260,7 +273,10 @@ class FlowFabric(HandlerRegistry):
         *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit one execution; see ``flowfabric.FlowFabric.submit``."""
+        """Submit one run, and return its ``Run``.
+
+        See ``flowfabric.FlowFabric.submit``.
+        """
         require_one_input(extra)
         run = self._portal.call_journalled(lambda: self._app.submit(handler, input, **options))
         return Run(self._portal, run)
@@ -288,7 +304,10 @@ class FlowFabric(HandlerRegistry):
     def submit_many(  # type: ignore[misc]
         self, handler: Handler[..., Any] | str, inputs: Sequence[Any], **options: Unpack[SubmitOptions]
     ) -> list[Run[Any]]:
-        """Submit many executions of one kind in one call; see ``flowfabric.FlowFabric.submit_many``."""
+        """Submit one run per input or bound call, all for the same handler; see ``submit``.
+
+        See ``flowfabric.FlowFabric.submit_many``.
+        """
         try:
             runs = self._portal.call_journalled(lambda: self._app.submit_many(handler, inputs, **options))
         except FlowFabricError as error:
@@ -352,11 +371,14 @@ class FlowFabric(HandlerRegistry):
     def state(self, lock: str, state_type: Any = Any) -> Any: ...
 
     def state(self, lock: str, state_type: Any = Any) -> Any:
-        """Return the state of a lock, or None if it has none; see ``flowfabric.FlowFabric.state``."""
+        """Return the state of a lock, or None if it has none.
+
+        See ``flowfabric.FlowFabric.state``.
+        """
         return self._portal.call_journalled(lambda: self._app.state(lock, state_type))
 
     def approvals(self, *, of: str | None = None) -> Each[OpenApproval]:
-        """Iterate over the open approvals, earliest deadline first.
+        """Iterate over the open approvals, earliest deadline first: ``for approval in ff.approvals()``.
 
         If ``of`` is a person's name, list only the approvals that this person can answer and has not
         answered.
@@ -365,11 +387,17 @@ class FlowFabric(HandlerRegistry):
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def declarations(self, kind: str | None = None) -> list[Declaration]:
-        """List the handlers' published declarations; see ``flowfabric.FlowFabric.declarations``."""
+        """List the published handler declarations, ordered by handler name and then newest first.
+
+        See ``flowfabric.FlowFabric.declarations``.
+        """
         return self._portal.call_journalled(lambda: self._app.declarations(kind))
 
     def kinds(self, since: datetime | timedelta | float = timedelta(hours=24)) -> KindList:
-        """List the execution kinds with their statistics; see ``flowfabric.FlowFabric.kinds``."""
+        """List the handlers with their failure rates, waiting times and running times.
+
+        See ``flowfabric.FlowFabric.kinds``.
+        """
         return self._portal.call_journalled(lambda: self._app.kinds(since))
 
     def runs(
@@ -386,7 +414,10 @@ class FlowFabric(HandlerRegistry):
         idempotency_key: str | None = None,
         held_back: bool = False,
     ) -> Runs:
-        """Select the runs that match all the given filters; see ``flowfabric.FlowFabric.runs``."""
+        """Select the runs that match all the given filters, to iterate over them or to act on them.
+
+        See ``flowfabric.FlowFabric.runs``.
+        """
         selection = self._app.runs(
             kind=kind,
             state=state,

@@ -29,6 +29,7 @@ from flowfabric.codec import decode_result, encode_message, require_type
 from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import Amount, Name
 from flowfabric.contracts.logs import LogsPage
@@ -185,6 +186,24 @@ class Run(Generic[T]):
             return (await sender.execute(ReadRunArgs(execution_id=execution_id))).public_state
 
         return await journalled(self._sender, ("run.state", execution_id), read, PublicState)
+
+    async def explain(self) -> Explanation:
+        """Return what the run is doing or waiting for, as ``flowfabric explain`` does.
+
+        The result's ``sentence`` and ``would_change_it`` are for people, and its ``code`` is for programs.
+
+        Raises:
+            ExecutionNotFound: the run does not exist.
+        """
+        execution_id = await self._id()
+
+        async def read(sender: Sender) -> Explanation:
+            explanation = await sender.execute(ExplainExecutionArgs(execution_id=execution_id))
+            if explanation is None:
+                raise errors.ExecutionNotFound(execution_id)
+            return explanation
+
+        return await journalled(self._sender, ("run.explain", execution_id), read, Explanation)
 
     async def result(self, timeout: timedelta | float | None = None) -> T:
         """Wait for the run to end, and return the handler's result.

@@ -92,9 +92,10 @@ class SyncTask(Claimed):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Run a function once and record its result; see ``Task.step``.
+        """Run a function once and record its result in the journal.
 
         A sync function runs in the handler's thread.
+        See ``Task.step``.
         """
         self._task._has_unused_options = False  # noqa: SLF001 - the two tasks are one to their users
         runtime, call = self._runtime, call_of("step", name, function, args, kwargs)
@@ -109,20 +110,27 @@ class SyncTask(Claimed):
         )
 
     def with_options(self, **options: Unpack[StepKwargs]) -> SyncTask:
-        """Return a copy of this task with different step options; see ``Task.with_options``."""
+        """Return a copy of this task that runs steps with the given options.
+
+        See ``Task.with_options``.
+        """
         return SyncTask(self._task.with_options(**options))
 
     def on_rollback(
         self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Register a compensation; see ``Task.on_rollback``.
+        """Register a compensation, to be called if the run fails permanently, is cancelled or expires.
 
         A sync function will run in a thread.
+        See ``Task.on_rollback``.
         """
         self._runtime.block_on(self._task.on_rollback(name, function, *args, **kwargs))
 
     def on_end(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Register a compensation that also runs after success; see ``Task.on_end``."""
+        """Register a compensation that also runs after success.
+
+        See ``Task.on_end``.
+        """
         self._runtime.block_on(self._task.on_end(name, function, *args, **kwargs))
 
     @overload
@@ -327,7 +335,10 @@ class SyncTask(Claimed):
         return self._runtime.block_on(self._task.race(*_in_threads(branches), fail_fast=fail_fast))
 
     def quorum(self, k: int, branches: Iterable[Callable[[], T]]) -> list[T]:
-        """Run functions concurrently and return ``k`` successful results; see ``Task.quorum``."""
+        """Run a ``race`` with ``k`` winners, and return their results in the order of ``branches``.
+
+        See ``Task.quorum``.
+        """
         return self._runtime.block_on(self._task.quorum(k, _in_threads(branches)))
 
     @overload
@@ -448,10 +459,11 @@ class SyncTask(Claimed):
         concurrency: int | None = None,
         return_exceptions: bool = False,
     ) -> list[Any]:
-        """Call a function or a handler for each item; see ``Task.map``.
+        """Call a function or a handler for each item, and return the results in the order of the items.
 
         By default, a function is called in up to 64 threads at a time. Pass ``concurrency`` to change that
         limit.
+        See ``Task.map``.
         """
         self._task._has_unused_options = False  # noqa: SLF001
         # Consume the items in the calling thread, since they may come from a thread-bound database cursor.
@@ -481,23 +493,38 @@ class SyncTask(Claimed):
     ) -> ReceivedSignal[Any]: ...
 
     def wait_for_signal(self, name: str, **options: Unpack[SignalKwargs]) -> ReceivedSignal:
-        """Wait for a signal with the given name; see ``Task.wait_for_signal``."""
+        """Wait for a signal with the given name, without occupying a worker.
+
+        See ``Task.wait_for_signal``.
+        """
         return self._runtime.block_on(self._task.wait_for_signal(name, **options))
 
     def reply(self, request: ReceivedSignal, value: Any = None) -> None:
-        """Give the caller of ``Run.ask`` its reply; see ``Task.reply``."""
+        """Give the caller of ``Run.ask`` its reply.
+
+        See ``Task.reply``.
+        """
         self._runtime.block_on(self._task.reply(request, value))
 
     def decline(self, request: ReceivedSignal, reason: str) -> None:
-        """Decline a request; see ``Task.decline``."""
+        """Answer a request as ``reply`` does, so that its caller gets ``RequestDeclined`` with the reason.
+
+        See ``Task.decline``.
+        """
         self._runtime.block_on(self._task.decline(request, reason))
 
     def restart(self, value: Any = None, /) -> Result:  # type: ignore[type-var]
-        """Start the run again: ``return task.restart(value)``; see ``Task.restart``."""
+        """Start the run again with a new input and an empty journal: ``return task.restart(value)``.
+
+        See ``Task.restart``.
+        """
         return self._runtime.block_on(self._task.restart(value))  # type: ignore[return-value]
 
     def wait_for_approval(self, name: str = "approval", **options: Unpack[ApprovalKwargs]) -> Decision:
-        """Wait until enough people have approved or one has refused; see ``Task.wait_for_approval``."""
+        """Wait until enough people have approved or one person has refused, without occupying a worker.
+
+        See ``Task.wait_for_approval``.
+        """
         return self._runtime.call_from_thread(
             lambda thread: ApprovalWait(self._runtime, name, **options).decision(self._options, thread.invoke)
         )
@@ -511,14 +538,20 @@ class SyncTask(Claimed):
         editable: bool = False,
         **options: Unpack[ApprovalKwargs],
     ) -> dict[str, Any] | None:
-        """Wait for the approval of a call, and return its arguments or None; see ``Task.approve_call``."""
+        """Wait for the approval of a call, under the function's name.
+
+        See ``Task.approve_call``.
+        """
         approval = functools.partial(
             call_approval, self._runtime, function, arguments, options, editable=editable
         )
         return self._runtime.call_from_thread(lambda thread: approval()(self._options, thread.invoke))
 
     def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
-        """Sleep without occupying a worker; see ``Task.sleep``."""
+        """Sleep without occupying a worker.
+
+        See ``Task.sleep``.
+        """
         self._runtime.block_on(self._task.sleep(duration, name))
 
     def suspend(
@@ -527,15 +560,24 @@ class SyncTask(Claimed):
         waitpoints: tuple[FreshWaitpoint | UsePendingWaitpoint, ...],
         **options: Unpack[SuspendKwargs],
     ) -> tuple[ResumeSignal, ...]:
-        """Suspend the execution until a condition is met; see ``Task.suspend``."""
+        """Suspend the run until a condition is met.
+
+        See ``Task.suspend``.
+        """
         return self._runtime.block_on(self._task.suspend(condition, waitpoints, **options))
 
     def create_waitpoint(self, key: str, **options: Unpack[WaitpointKwargs]) -> PublishedWaitpoint:
-        """Publish a waitpoint before waiting on it; see ``Task.create_waitpoint``."""
+        """Publish a waitpoint before waiting on it, so that an early signal is not lost.
+
+        See ``Task.create_waitpoint``.
+        """
         return self._runtime.block_on(self._task.create_waitpoint(key, **options))
 
     def waitpoint_link(self, waitpoint: PublishedWaitpoint, name: str, **options: Unpack[LinkKwargs]) -> str:
-        """Return a link for answering a waitpoint in a browser; see ``Task.waitpoint_link``."""
+        """Return a single-use link that lets an external person answer a waitpoint in a browser.
+
+        See ``Task.waitpoint_link``.
+        """
         return self._task.waitpoint_link(waitpoint, name, **options)
 
     def emit(
@@ -546,15 +588,24 @@ class SyncTask(Claimed):
         correlation_id: str | None = None,
         mode: StreamMode | None = None,
     ) -> None:
-        """Append a frame to this attempt's stream; see ``Task.emit``."""
+        """Append a frame to this attempt's stream.
+
+        See ``Task.emit``.
+        """
         self._runtime.block_on(self._task.emit(frame_type, payload, correlation_id=correlation_id, mode=mode))
 
     def note(self, /, **notes: Any) -> None:
-        """Update the execution's notes; see ``Task.note``."""
+        """Update the run's notes, as in ``task.note(phase="drafting")``.
+
+        See ``Task.note``.
+        """
         self._runtime.block_on(self._task.note(**notes))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        """Add or replace the execution's tags; see ``Task.set_tags``."""
+        """Add or replace tags, so that the run can be found by them: ``task.set_tags({"invoice": number})``.
+
+        See ``Task.set_tags``.
+        """
         self._runtime.block_on(self._task.set_tags(tags))
 
     @overload
@@ -564,25 +615,40 @@ class SyncTask(Claimed):
     def state(self, state_type: Any = Any) -> Any: ...
 
     def state(self, state_type: Any = Any) -> Any:
-        """Return the state of the execution's lock, or None if it has none; see ``Task.state``."""
+        """Return the state of the run's lock, or None if it has none.
+
+        See ``Task.state``.
+        """
         return self._runtime.block_on(self._task.state(state_type))
 
     def set_state(self, value: Any) -> None:
-        """Replace the state of the execution's lock when the execution completes; see ``Task.set_state``."""
+        """Replace the state of the run's lock, if and when the run completes.
+
+        See ``Task.set_state``.
+        """
         self._runtime.block_on(self._task.set_state(value))
 
     def progress(self, percent: int | None = None, message: str | None = None) -> None:
-        """Report the execution's progress; see ``Task.progress``."""
+        """Report the run's progress.
+
+        See ``Task.progress``.
+        """
         self._runtime.block_on(self._task.progress(percent, message))
 
     def reserve(self, budget: str | None = None, /, **amounts: int) -> SyncReservation:
-        """Reserve budget for a paid call; see ``Task.reserve``."""
+        """Reserve budget for a paid call: ``with task.reserve(tokens=4_000) as spent``.
+
+        See ``Task.reserve``.
+        """
         return SyncReservation(self._runtime, ReserveBlock(self._runtime, budget, amounts))
 
     def report_usage(
         self, budget: str | None = None, /, *others: str, **amounts: int
     ) -> UsageApplied | UsageSoftBreach | UsageAlreadyApplied:
-        """Charge a budget for usage that has already occurred; see ``Task.report_usage``."""
+        """Charge a budget for usage that has already occurred: ``report_usage("team", tokens=310)``.
+
+        See ``Task.report_usage``.
+        """
         return self._runtime.block_on(self._task.report_usage(budget, *others, **amounts))
 
     @overload
@@ -609,7 +675,10 @@ class SyncTask(Claimed):
         *extra: Never,
         **options: Unpack[SubmitOptions],
     ) -> Any:
-        """Run a handler as a child execution and return its result; see ``Task.call``."""
+        """Submit a child run and return its result, without occupying a worker meanwhile.
+
+        See ``Task.call``.
+        """
         require_one_input(extra)
         return self._runtime.call_from_thread(lambda _: self._task.call(handler, input, **options))
 
@@ -666,13 +735,19 @@ class SyncTask(Claimed):
         detach: bool = False,
         **options: Unpack[SubmitOptions],
     ) -> Run[Any]:
-        """Submit a child execution without waiting for it; see ``Task.submit``."""
+        """Submit a child run as ``call`` does, but do not wait for it.
+
+        See ``Task.submit``.
+        """
         require_one_input(extra)
         submit = functools.partial(self._task.submit, handler, input, detach=detach, **options)
         return self._runtime.call_from_thread(lambda _: blocking_run(submit(), self._runtime.block_on))
 
     def resume_signals(self) -> tuple[ResumeSignal, ...]:
-        """Return the signals that resumed this attempt; see ``Task.resume_signals``."""
+        """Return the signals that resumed this attempt, or an empty tuple if no signal resumed it.
+
+        See ``Task.resume_signals``.
+        """
         return self._runtime.block_on(self._task.resume_signals())
 
     @overload
@@ -682,11 +757,17 @@ class SyncTask(Claimed):
     def inputs(self, expected: Any = Any) -> dict[str, Any]: ...
 
     def inputs(self, expected: Any = Any) -> dict[str, Any]:
-        """Return the results of the executions that this one depends on in its flow; see ``Task.inputs``."""
+        """Return the results of the runs that this run depends on in its flow.
+
+        See ``Task.inputs``.
+        """
         return self._runtime.block_on(self._task.inputs(expected))
 
     def now(self) -> int:
-        """Return the store's time in milliseconds; see ``Task.now``."""
+        """Return the store's current time in milliseconds.
+
+        See ``Task.now``.
+        """
         return self._runtime.block_on(self._task.now())
 
 

@@ -38,21 +38,39 @@ class Run(Twin[AsyncRun[T]]):
         self.duplicate = run.duplicate
 
     view = journalled(AsyncRun.view)
+    """Return a snapshot of the run's current state."""
     state = journalled(AsyncRun.state)
+    """Return the run's current state, such as ``completed`` or ``failed``."""
+    explain = journalled(AsyncRun.explain)
+    """Return what the run is doing or waiting for, as ``flowfabric explain`` does."""
     wait = journalled(AsyncRun.wait)
+    """Wait for the run to end, successfully or not, and return a snapshot of its final state."""
     cancel = journalled(AsyncRun.cancel)
+    """Cancel the run."""
     replay = journalled(AsyncRun.replay)
+    """Replay a run that has ended, with the same id, idempotency key and parent."""
     waive = journalled(AsyncRun.waive)
+    """Let a run that only strictness holds back continue at once, as in an ordinary app."""
     delete = journalled(AsyncRun.delete)
+    """Delete the run and its attached descendants for good, and free its idempotency key."""
     signal = journalled(AsyncRun.signal)
+    """Send a signal to the run, whether or not its handler is already waiting for it."""
     approve = journalled(AsyncRun.approve)
+    """Approve on a person's behalf, replacing any earlier answer of theirs."""
     refuse = journalled(AsyncRun.refuse)
+    """Refuse on a person's behalf."""
     revoke = journalled(AsyncRun.revoke)
+    """Remove a person from an open approval."""
     waitpoint_link = journalled(AsyncRun.waitpoint_link)
+    """Return a single-use link that lets a person send the named signal from a browser."""
     notes = journalled(AsyncRun.notes)
+    """Return the current values of the notes that the handler has set with ``task.note``."""
     steps = journalled(AsyncRun.steps)
+    """Return the steps that have returned, with their durations and results."""
     logs = journalled(AsyncRun.logs)
+    """Return the records that the handler has logged with ``logging``, from all attempts."""
     summary = journalled(AsyncRun.summary)
+    """Return the summary document built from ``SummaryMode`` frames, or None if there were none."""
 
     @property
     def execution_id(self) -> str:
@@ -106,7 +124,10 @@ class Run(Twin[AsyncRun[T]]):
         source_identity: str = "",
         idempotency_key: str | None = None,
     ) -> Any:
-        """Send a signal, and wait for the handler's reply; see ``flowfabric.Run.ask``."""
+        """Send a signal, and wait until the handler answers it with ``task.reply``.
+
+        See ``flowfabric.Run.ask``.
+        """
         return self._portal.call_journalled(
             lambda: self._inner.ask(
                 name,
@@ -131,7 +152,10 @@ class Run(Twin[AsyncRun[T]]):
     def wait_for_note(
         self, name: str, *, note_type: Any = Any, timeout: timedelta | float | None = None
     ) -> Any:
-        """Wait until the execution has a note; see ``flowfabric.Run.wait_for_note``."""
+        """Wait until the run has the note with this name, and return its value as ``note_type``.
+
+        See ``flowfabric.Run.wait_for_note``.
+        """
         return self._portal.call_journalled(
             lambda: self._inner.wait_for_note(name, note_type=note_type, timeout=timeout)
         )
@@ -149,18 +173,24 @@ class Run(Twin[AsyncRun[T]]):
         quota_key: str | None = None,
         trust_journal: bool = False,
     ) -> Run[T]:
-        """Submit a copy of this execution that continues from a step; see ``flowfabric.Run.fork``."""
+        """Submit a copy of this run that continues from a step.
+
+        See ``flowfabric.Run.fork``.
+        """
         fork = partial(
             self._inner.fork, step, input=input, lock=lock, quota_key=quota_key, trust_journal=trust_journal
         )
         return Run(self._portal, self._portal.call_journalled(fork))
 
     def follow(self, after: str | None = None) -> Updates:
-        """Follow the run's state, progress, notes and frames until it ends; see ``flowfabric.Run.follow``."""
+        """Follow the run's state, progress, notes and frames: ``for update in run.follow()``.
+
+        See ``flowfabric.Run.follow``.
+        """
         return Updates(self._portal, self._inner.follow(after))
 
     def stream(self, attempt: int | None = None) -> Each[StreamFrame]:
-        """Iterate over the execution's stream frames as they are written, until the stream is closed."""
+        """Yield the run's stream frames as they are written, until the stream is closed."""
         return Each(self._portal, self._inner.stream(attempt))
 
 
@@ -168,11 +198,17 @@ class Runs(Twin[AsyncRuns]):
     """The runs that match a filter, with blocking methods; see ``flowfabric.Runs``."""
 
     count = journalled(AsyncRuns.count)
+    """Return the number of matching runs."""
     cost = journalled(AsyncRuns.cost)
+    """Return the amounts that the matching runs have spent or reserved, by tag value and dimension."""
     replay = journalled(AsyncRuns.replay)
+    """Replay the matching runs that have ended, and return how many were replayed."""
     cancel = journalled(AsyncRuns.cancel)
+    """Cancel the matching runs that have not ended, and return how many were cancelled."""
     waive = journalled(AsyncRuns.waive)
+    """Waive the matching runs that only strictness holds back, and return how many; see ``Run.waive``."""
     delete = journalled(AsyncRuns.delete)
+    """Delete the matching runs for good, as ``Run.delete`` does, and return how many were deleted."""
 
     def __iter__(self) -> Iterator[Run[Any]]:
         with Each(self._portal, aiter(self._inner), is_journalled=True) as runs:
@@ -201,10 +237,15 @@ class FlowRun(Twin[AsyncFlowRun]):
         self.duplicate = run.duplicate
 
     view = journalled(AsyncFlowRun.view)
+    """Return a snapshot of the flow's current state."""
     state = journalled(AsyncFlowRun.state)
+    """Return the flow's state: ``running``, ``completed``, ``failed`` or ``cancelled``."""
     wait = journalled(AsyncFlowRun.wait)
+    """Wait for the flow to end, successfully or not."""
     result = journalled(AsyncFlowRun.result)
+    """Wait for the flow to end, and return the results of its final members, keyed by name."""
     cancel = journalled(AsyncFlowRun.cancel)
+    """Cancel the flow."""
 
     @overload
     def member(self, member: Member[R]) -> Run[R]: ...
@@ -221,7 +262,7 @@ class FlowRun(Twin[AsyncFlowRun]):
         return Run(self._portal, self._inner.member(member))
 
     def members(self) -> Each[FlowMemberInfo]:
-        """Iterate over the members with their states and joins, in the order in which they were added."""
+        """Yield the members with their states and joins, in the order in which they were added."""
         return Each(self._portal, self._inner.members(), is_journalled=True)
 
 
@@ -234,11 +275,17 @@ class Budget(Twin[AsyncBudget]):
         self.budget_id = budget.budget_id
 
     status = blocking(AsyncBudget.status)
+    """Return the budget's limits, overrides, usage, breach counts and next reset."""
     report = journalled(AsyncBudget.report)
+    """Report usage that belongs to no run."""
     release = journalled(AsyncBudget.release)
+    """Subtract a run's usage in the current period from the budget, and return the amounts."""
     reset = journalled(AsyncBudget.reset)
+    """Reset the budget's usage to zero now."""
     change_limits = blocking(AsyncBudget.change_limits)
+    """Override the budget's limits for the given dimensions, and log the reason."""
     remove_overrides = blocking(AsyncBudget.remove_overrides)
+    """Restore the declared limits, and return the removed overrides."""
 
 
 class Quota(Twin[AsyncQuota]):
@@ -250,6 +297,10 @@ class Quota(Twin[AsyncQuota]):
         self.quota_policy_id = quota.quota_policy_id
 
     limits = blocking(AsyncQuota.limits)
+    """Return the policy's current limits, its overrides, and the number of runs that hold a slot."""
     change_limits = blocking(AsyncQuota.change_limits)
+    """Override the given limits of the policy, for all its quota keys."""
     remove_overrides = blocking(AsyncQuota.remove_overrides)
+    """Restore the declared limits, and return the removed overrides."""
     busiest_keys = blocking(AsyncQuota.busiest_keys)
+    """Return the busiest quota keys, each with its numbers of running and waiting runs."""

@@ -23,11 +23,17 @@ class Schedule(Twin[AsyncSchedule]):
         self.name = schedule.name
 
     pause = journalled(AsyncSchedule.pause)
+    """Stop submitting runs until ``resume`` is called."""
     resume = journalled(AsyncSchedule.resume)
+    """Resume the schedule from its next scheduled time."""
     backfill = journalled(AsyncSchedule.backfill)
+    """Submit the past runs that were due between ``start`` and ``end`` (exclusive) but never ran."""
     change = journalled(AsyncSchedule.change)
+    """Change the schedule's timing to ``when``."""
     remove_overrides = journalled(AsyncSchedule.remove_overrides)
+    """Restore the declared timing, and return the removed overrides."""
     delete = journalled(AsyncSchedule.delete)
+    """Delete the schedule if it exists."""
 
     def view(self) -> ScheduleView[Run[Any]]:
         """Return a snapshot of the schedule: its next times, its last run, and missed or skipped times."""
