@@ -873,6 +873,7 @@ class FlowFabric(HandlerRegistry):
                 dependencies=self._dependencies,
                 carried=self._carried,
                 store_logs=self._store_logs,
+                follows_lanes="lanes" not in options,
                 strict=self._strict,
                 log_policy=LogPolicy(self.handlers.values(), self._library_logs, self._redact_logs),
                 sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),

@@ -102,6 +102,11 @@ class Renewals:
         self._of_handlers: dict[str, DeclareScheduleArgs] = {}
         self._invalid: set[str] = set()
 
+    def forget(self, kind: str) -> None:
+        """Discard a replaced handler's declaration, so that the next ``send`` declares the new one."""
+        self._of_handlers.pop(kind, None)
+        self._invalid.discard(kind)
+
     async def send(self, timeout_s: float) -> None:
         """Send all declarations to the engine in one call, without ever raising an error.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
@@ -16,6 +17,7 @@ from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy
 from flowfabric.handlers.carried import Carrier
 from flowfabric.handlers.error_conditions import TIMEOUT, error_conditions, retry_conditions
+from flowfabric.handlers.interactive import is_interactive
 from flowfabric.handlers.key_functions import is_computed, lock_name, require_places
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.handlers.templates import Template
@@ -186,6 +188,7 @@ class HandlerRegistry(Registering, Carrier):
         """Register a function as a handler.
 
         Use it as a decorator, either bare (``@ff.handler``) or with options (``@ff.handler(retries=3)``).
+        In a notebook or at Python's prompt, it replaces a handler of the same name.
 
         Args:
             function: an async or sync function. Its first parameter may be a ``Task``; the others are its
@@ -194,7 +197,7 @@ class HandlerRegistry(Registering, Carrier):
 
         Raises:
             TypeError: an option is unknown, or the function cannot be a handler. The message explains why.
-            ValueError: another handler has the same name, or the value of an option is invalid.
+            ValueError: a program repeats a handler's name, or the value of an option is invalid.
         """
         require_known(options, _DEFAULTS)
         values = {**_DEFAULTS, **options}
@@ -237,7 +240,7 @@ class HandlerRegistry(Registering, Carrier):
             if not kind:
                 raise ValueError(f"{target!r} has no name; give it one with name=")
             require(kind, Name, "name", f"1 to {NAME_CHARS_MAX} characters without control characters")
-            if kind in self.handlers:
+            if kind in self.handlers and not is_interactive(target):
                 raise ValueError(f"there is already a handler named {kind!r}")
             handler: Handler[..., Any] = Handler(
                 target,
@@ -258,6 +261,8 @@ class HandlerRegistry(Registering, Carrier):
                 places=places or 1,
                 overlap=overlap,
             )
+            if kind in self.handlers:
+                handler.revision = os.urandom(8).hex()
             self.handlers[kind] = handler
             return handler
 

@@ -192,6 +192,8 @@ class Handler(Generic[P, R]):
                     "value to each parameter, or use ff.create_schedule to pass an input"
                 ) from None
         self.__doc__ = function.__doc__
+        self.revision = ""
+        """A random id if this handler has replaced another in an interactive session."""
         self.__name__ = getattr(function, "__name__", kind)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:

@@ -75,6 +75,15 @@ class Publisher:
         if self._heartbeats % HEARTBEATS_PER_ROUND == 0:
             self._settled.clear()
 
+    def prepare(self, kind: str) -> None:
+        """Build the declaration of a new or replaced handler, for the next ``publish``."""
+        self._settled.discard(kind)
+        self._commands[kind] = PublishDeclarationArgs(
+            namespace=self._namespace,
+            worker_instance_id=self._instance_id,
+            declaration=declaration_of(self._handlers[kind], self._carried_tags),
+        )
+
     async def publish(self, timeout_s: float) -> None:
         """Publish the handler declarations that are new or that could not be published last time.
 
@@ -84,11 +93,7 @@ class Publisher:
         kinds = [kind for kind in self._handlers if kind not in self._settled]
         for kind in kinds:
             if kind not in self._commands:
-                self._commands[kind] = PublishDeclarationArgs(
-                    namespace=self._namespace,
-                    worker_instance_id=self._instance_id,
-                    declaration=declaration_of(self._handlers[kind], self._carried_tags),
-                )
+                self.prepare(kind)
         results = await self._send([self._commands[kind] for kind in kinds], timeout_s)
         for kind, result in zip(kinds, results, strict=True):
             if result == DeclarationPublished(has_rivals=False) or isinstance(result, errors.InvalidInput):

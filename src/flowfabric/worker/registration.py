@@ -59,6 +59,8 @@ class Registration:
         self._period_s = worker.ttl_ms / 1_000 / HEARTBEATS
         self._changed = asyncio.Event()
         self._is_registered = False
+        self._replaced: set[str] = set()
+        """The handler kinds that have new code, and for which the worker has not registered anew yet."""
 
     async def publish(self) -> None:
         """Publish the handler declarations before the first claim.
@@ -87,21 +89,37 @@ class Registration:
         """Mark the worker as draining in the registry."""
         self.change(replace(self._worker, draining=True))
 
-    def change(self, worker: RegisterWorkerArgs) -> None:
-        """Replace the worker's registration details, and send them promptly."""
+    def change(self, worker: RegisterWorkerArgs, replaced: Iterable[str] = ()) -> None:
+        """Replace the worker's registration details, and send them promptly.
+
+        Args:
+            worker: the new details.
+            replaced: the handler kinds that have new code.
+        """
+        self._replaced.update(replaced)
         self._worker = worker
         self._is_registered = False
         self._changed.set()
 
     async def leave(self) -> None:
         """Deregister the worker and withdraw its declarations."""
+        await asyncio.gather(self._deregister(), self._publisher.withdraw(ANSWER_S))
+
+    async def _deregister(self) -> bool:
         worker = self._worker
         command = DeregisterWorkerArgs(
             worker_instance_id=worker.worker_instance_id, namespace=worker.namespace
         )
-        await asyncio.gather(self._try(command, ANSWER_S), self._publisher.withdraw(ANSWER_S))
+        return await self._try(command, ANSWER_S) is not None
 
     async def _send_heartbeat(self) -> None:
+        # New code arrives as in a deployment: the old schedule gives way once its worker has left, and a
+        # worker that registers anew gets the runs that another release has held back.
+        if self._replaced and await self._deregister():
+            self._is_registered = False
+            while self._replaced:
+                self._renewals.forget(kind := self._replaced.pop())
+                self._publisher.prepare(kind)
         notifier = self._engine.notifier
         if (runs_duties := bool(notifier.subscribers(DUTY_RANKS))) != self._worker.runs_duties:
             self.change(replace(self._worker, runs_duties=runs_duties))

@@ -84,6 +84,12 @@ def source_digest_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
     return hashlib.sha256(ascii(sorted(parts)).encode()).hexdigest()[:16]
 
 
+def with_revisions(digest: str, handlers: Mapping[str, Handler[..., Any]]) -> str:
+    """Return a digest that also covers the handlers that an interactive session has defined again."""
+    revisions = sorted(handler.revision for handler in handlers.values() if handler.revision)
+    return hashlib.sha256(ascii([digest, revisions]).encode()).hexdigest()[:16] if revisions else digest
+
+
 def _django_modules() -> list[str]:
     """Return the modules that Django imports by name: its settings and the installed apps."""
     registry = getattr(sys.modules.get("django.apps"), "apps", None)

@@ -45,7 +45,7 @@ from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration
-from flowfabric.worker.release import release_of, source_digest_of
+from flowfabric.worker.release import release_of, source_digest_of, with_revisions
 from flowfabric.worker.runs.residents import CacheLimits
 from flowfabric.worker.runs.runner import Runner, RunTracing
 from flowfabric.worker.slots import Slot, Slots
@@ -157,6 +157,7 @@ class Worker:
         store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
         log_policy: the rules for stored log records, if the app has its own.
         strict: whether a run is held back if its handler breaks the contract.
+        follows_lanes: whether to serve the lane of a handler that an interactive session replaces, too.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -180,6 +181,7 @@ class Worker:
         store_logs: bool | None = None,
         log_policy: LogPolicy | None = None,
         strict: bool = False,
+        follows_lanes: bool = False,
     ) -> None:
         self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
@@ -188,10 +190,13 @@ class Worker:
         self._namespace = namespace
         self._observer = observer
         self._handlers = handlers
+        self._served = dict(handlers)
+        """The handlers that the claims and the registration describe."""
+        self._follows_lanes = follows_lanes
         self._kinds = frozenset(handlers) or NO_KINDS
         self._watches_timeouts = True
         self._claim_args = self._make_claim_args()
-        self._release = self.options.release or release_of(self._kinds)
+        self._release, source_digest = self._digests()
         self._outage = Outage()
         self._heartbeat = Heartbeat(engine, namespace, self.options.lease_ttl_ms, self._outage)
         self._watchdog = Watchdog(self._heartbeat, namespace, open_engine)
@@ -221,7 +226,7 @@ class Worker:
             store_logs=store_logs,
             log_policy=log_policy,
             strict=strict,
-            source_digest=self.options.release or source_digest_of(handlers),
+            source_digest=source_digest,
             cache_limits=CacheLimits(
                 journal_bytes=self.options.journal_cache_mb << 20,
                 min_entries=self.options.journal_cache_min_entries,
@@ -350,7 +355,6 @@ class Worker:
     async def _work(self) -> None:
         await self._runner.start()  # A worker registers only once it can run handlers.
         deadline = self.deadline
-        topics = [claimable_topic(self._namespace, lane) for lane in self.options.lanes]
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
         chores = [asyncio.create_task(self._watch_slots(), name="flowfabric slots")]
@@ -360,23 +364,9 @@ class Worker:
             chores.append(asyncio.create_task(sweep_daily(self._engine)))
         self._watchdog.start()
         isolation_here().workers.add(self._slots)
-        # Subscribe to new work of every kind, since handlers may be added while the worker waits.
-        serves = QueueMatcher(self._namespace, self.options.lanes, self.options.capabilities).may_serve
         try:
             await self._registration.publish()
-            with self._engine.notifier.subscribe(
-                *topics, worker=self.instance_id, namespace=self._namespace, serves=serves
-            ) as changes:
-                self._wake = changes.event
-                async with deadline.limit(lambda: deadline.claims_end_at, "the answer to a claim"):
-                    while not self._stopping.is_set():
-                        if self._engine.is_outdated:
-                            raise errors.StoreReplaced(OUTDATED)
-                        await self._fill_slots()
-                        await changes.wait(SAFETY_POLL_MS)
-                self._registration.drain()
-                self._runner.cache.close()
-                await self._drain(changes)
+            await self._serve()
         finally:
             if not self._stopping.is_set():
                 self.stop(at_once=True)
@@ -395,6 +385,31 @@ class Worker:
                     task.cancel()
                 async with deadline.limit(lambda: deadline.ends_at, "closing dependencies"):
                     await self._runner.close()
+
+    async def _serve(self) -> None:
+        """Claim until the worker is stopped, then drain. Subscribe again whenever a lane is added."""
+        deadline = self.deadline
+        while True:
+            lanes = self.options.lanes
+            topics = [claimable_topic(self._namespace, lane) for lane in lanes]
+            # Subscribe to new work of every kind, since handlers may be added while the worker waits.
+            serves = QueueMatcher(self._namespace, lanes, self.options.capabilities).may_serve
+            with self._engine.notifier.subscribe(
+                *topics, worker=self.instance_id, namespace=self._namespace, serves=serves
+            ) as changes:
+                self._wake = changes.event
+                async with deadline.limit(lambda: deadline.claims_end_at, "the answer to a claim"):
+                    while not self._stopping.is_set() and lanes == self.options.lanes:
+                        if self._engine.is_outdated:
+                            raise errors.StoreReplaced(OUTDATED)
+                        await self._fill_slots()
+                        if lanes == self.options.lanes:
+                            await changes.wait(SAFETY_POLL_MS)
+                if self._stopping.is_set():
+                    self._registration.drain()
+                    self._runner.cache.close()
+                    await self._drain(changes)
+                    return
 
     async def _watch_slots(self) -> None:
         """Note since when stopped runs have held every slot, and log that once it has lasted for a lease.
@@ -430,6 +445,8 @@ class Worker:
     async def _fill_slots(self) -> None:
         """Claim executions until no slot is free or no work is left."""
         self._queues_empty = False
+        if self._handlers and self._handlers != self._served:
+            self._refresh_handlers()  # also if no slot is free
         limits = self._limits
         if limits.is_set:
             self._stop_at_limit()
@@ -492,7 +509,7 @@ class Worker:
                         await self._pause(self._heartbeat.beat_s)
                         continue
                 asked_at = state.asked_at = time.monotonic()
-                if self._handlers and self._handlers.keys() != self._kinds:
+                if self._handlers and self._handlers != self._served:
                     self._refresh_handlers()
                 command = msgspec.structs.replace(
                     self._claim_args, limit=limit, watches_timeouts=self._watches_timeouts
@@ -637,10 +654,31 @@ class Worker:
         return command
 
     def _refresh_handlers(self) -> None:
-        """Start claiming work for handlers that were registered after this worker was created."""
-        self._kinds = frozenset(self._handlers)
+        """Serve the handlers that were registered or replaced after this worker was created."""
+        before, self._served = self._served, dict(self._handlers)
+        self._kinds = frozenset(self._served)
+        replaced = {
+            kind: handler.lane
+            for kind, handler in self._served.items()
+            if handler.revision and handler is not before.get(kind)
+        }
+        if replaced:
+            self._release, source_digest = self._digests()
+            self._runner.change_code(self._release, source_digest)
+            if self._follows_lanes:
+                # The earlier lanes stay, because unfinished runs may be in them.
+                lanes = tuple(sorted({*self.options.lanes, *replaced.values()}))
+                self.options = msgspec.structs.replace(self.options, lanes=lanes)
         self._claim_args = self._make_claim_args()
-        self._registration.change(self._make_registration())
+        self._registration.change(self._make_registration(), replaced)
+
+    def _digests(self) -> tuple[str, str]:
+        """Return the release and the source digest of the handlers."""
+        given, handlers = self.options.release, self._served
+        return (
+            with_revisions(given or release_of(self._kinds), handlers),
+            with_revisions(given or source_digest_of(handlers), handlers),
+        )
 
     def _make_registration(self) -> RegisterWorkerArgs:
         options = self.options

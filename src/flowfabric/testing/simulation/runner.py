@@ -202,7 +202,7 @@ class Simulation:
         self._pool_setups = ExitStack()
         self._changing = asyncio.Lock()
         """The lock held while moving the clock, replacing the worker, or running ``_do_chores``."""
-        self._kinds: set[str] | None = None
+        self._kinds: dict[str, object] | None = None
         """The handler kinds that the worker was started with, or None while there is no worker."""
         self._takeover: asyncio.Task[None] | None = None
         self._manual_calls = 0
@@ -397,7 +397,7 @@ class Simulation:
         finally:
             app._engines.simulated = self._app_engine
         self._final_reruns = worker._runner.rerun_at_end() if self._is_strict else None
-        self._kinds = set(app.handlers)
+        self._kinds = dict(app.handlers)
         self._worker = started = SimulatedWorker(worker, self._context.copy())
         self._staying = StayingHandlers(started)
         await started.registered.wait()
@@ -411,10 +411,10 @@ class Simulation:
             self._raise_failures()
 
     async def _refresh_handlers(self) -> None:
-        """Restart an idle worker to pick up newly registered handlers, with their lanes and schedules."""
-        if self._kinds is not None and self._kinds != self._app.handlers.keys():
+        """Restart an idle worker to pick up new and replaced handlers, with their lanes and schedules."""
+        if self._kinds is not None and self._kinds != self._app.handlers:
             async with self._changing:
-                if self._kinds not in (None, set(self._app.handlers)) and not self._worker.worker.leases:
+                if self._kinds not in (None, self._app.handlers) and not self._worker.worker.leases:
                     await self._stop_worker()
                     await self._start_worker()
 

@@ -148,6 +148,10 @@ class Runner:
         self._final_reruns = FinalReruns(self._handlers, self._outage)
         return self._final_reruns
 
+    def change_code(self, release: str, source_digest: str) -> None:
+        """Use other digests from now on, because a handler has been replaced."""
+        self._worker = self._worker._replace(release=release, source_digest=source_digest)
+
     def _process_pool(self) -> ProcessPool:
         if self._pool is None:
             from flowfabric.task.processes import ProcessPool  # noqa: PLC0415 - imports multiprocessing
