@@ -73,7 +73,8 @@ def names_in_function(function: Callable[..., Any], *, may_import: bool = True) 
 def annotations_of(owner: Any) -> Mapping[str, Any]:
     """Return the unresolved annotations of a function, or a class's own (not inherited) annotations."""
     try:
-        return inspect.get_annotations(owner) if isinstance(owner, type) else owner.__annotations__
+        # An AsyncMock has None.
+        return inspect.get_annotations(owner) if isinstance(owner, type) else owner.__annotations__ or {}
     except AttributeError:
         return {}
     except NameError:

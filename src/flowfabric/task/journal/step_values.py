@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 import typing
 from collections import abc
 from contextlib import suppress
@@ -98,6 +99,8 @@ def return_type(function: Callable[..., Any]) -> Any:
             break
 
     hint = annotations_of(function).get("return", Any)
+    if hint is Any and "unittest.mock" in sys.modules and (mocked := _mocked(function)) is not None:
+        function, hint = mocked, mocked.__signature__.return_annotation
     if type(hint) is type:
         return hint
     if hint is Any:
@@ -136,6 +139,25 @@ def _wrapped(function: Any) -> Any:
         return function.__wrapped__
     call = type(function).__call__
     return function.__call__ if inspect.isfunction(call) else None
+
+
+def _mocked(function: Any) -> Any:
+    """Return a callable with the signature and module of an annotated function that ``autospec`` has mocked.
+
+    Return None for anything else. Only the function that checks a mock's arguments knows that module.
+    """
+    owner = function.__self__ if type(function) is MethodType else None
+    mock = owner if owner is not None and getattr(function, "__name__", "") == "__call__" else function
+    if "__signature__" in type(mock).__dict__:
+        checker, signature = type(mock).__dict__.get("_mock_check_sig"), type(mock).__dict__["__signature__"]
+    elif checker := getattr(function, "__globals__", {}).get("_checksig_"):
+        signature = signature_of(function)
+    # A mocked class has the signature of its `__init__`, but does not return None.
+    if checker is None or checker.__name__ == "__init__" or signature.return_annotation is signature.empty:
+        return None
+    mocked = functools.partial(function)
+    vars(mocked).update(__signature__=signature, __module__=checker.__module__)
+    return mocked
 
 
 def _runner_position(function: Any) -> int | None:
