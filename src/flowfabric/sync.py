@@ -471,10 +471,12 @@ class FlowFabric(HandlerRegistry):
             self.stop()
 
     def worker(self, **options: Any) -> Worker:
-        """Create a worker for this app's handlers. To run a worker, use ``run_worker``."""
+        """Create a worker for this app's handlers. ``with ff.worker():`` runs it in the background."""
 
         async def create() -> Worker:
-            return self._app.worker(**options)
+            worker = self._app.worker(**options)
+            worker._call_blocking = self._portal.call  # noqa: SLF001 - not an option for users
+            return worker
 
         return self._portal.call(create)
 

@@ -20,6 +20,7 @@ from flowfabric.client import budgets
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.sync import Budget, FlowFabric, FlowRun, Quota, Run
+from flowfabric.worker import Worker
 from tests.project.tree import ROOT
 from tests.server.threaded import served_from_a_thread
 
@@ -286,3 +287,23 @@ def test_nothing_that_is_awaited_is_given_out() -> None:
         run = app.submit("greet")
         for value in (run, run.view(), run.state(), app.subscribe(), run.stream()):
             assert not isinstance(value, (Coroutine, AsyncIterator))
+
+
+def test_a_worker_runs_for_the_length_of_a_with_block():
+    ff = FlowFabric("memory://")
+
+    @ff.handler
+    def double(number: int) -> int:
+        return 2 * number
+
+    with ff:
+        with ff.worker() as worker:
+            assert type(worker) is Worker
+            assert ff.submit(double, 2).result(PATIENCE_S) == 4
+        assert worker.deadline.is_handing_over
+
+
+async def test_the_worker_of_an_async_app_asks_for_async_with():
+    async with flowfabric.FlowFabric("memory://") as ff:
+        with pytest.raises(TypeError, match="async with"), ff.worker():
+            pass

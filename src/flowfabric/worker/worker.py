@@ -53,7 +53,7 @@ from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
     from typing import Any
 
     from flowfabric.client.declared_settings import Declaration
@@ -139,7 +139,7 @@ class Worker:
     """A worker that claims and handles runs from its lanes until it is stopped. It can be run only once.
 
     ``async with ff.worker():`` runs the worker in the background. Leaving the block drains it; an exception
-    in the block returns its runs to the queue immediately.
+    in the block returns its runs to the queue immediately. An app of ``flowfabric.sync`` uses ``with``.
 
     Args:
         engine: the engine to claim from and report to.
@@ -254,6 +254,18 @@ class Worker:
         """Which of ``max_runs`` and ``max_memory_bytes`` has stopped the worker, in words, or None."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the worker runs in, once started."""
+        self._call_blocking: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any] | None = None
+        """For a sync app's worker, the function that runs a coroutine in the app's event loop."""
+
+    def __enter__(self) -> Self:
+        if self._call_blocking is None:
+            raise TypeError("This worker belongs to an async app. Use `async with`, or flowfabric.sync.")
+        self._call_blocking(self.__aenter__)
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        assert self._call_blocking is not None
+        self._call_blocking(lambda: self.__aexit__(error_type))
 
     async def __aenter__(self) -> Self:
         # Publish the handler declarations before the `async with` block starts. If the block submits an
