@@ -308,7 +308,9 @@ def _signal_verbs(verbs: Any) -> None:
         summary = f"{name} a run's pending approval request"
         verb = _run_verb(verbs, name, summary, "signals:approve", writes=True, choice="open")
         verb.set_defaults(approved=approved)
-        verb.add("--signal NAME", "name of the approval or signal", default="approval", shown="approval")
+        verb.add(
+            "--signal NAME", "name of the approval or signal", shown="approval, else the only open question"
+        )
         payload = '{"approved": true}' if approved else '{"approved": false}'
         text = f'the answer, with every field that its type requires ("approved" is added): {_JSON}'
         verb.add("--payload JSON", text, default=payload, shown=payload)

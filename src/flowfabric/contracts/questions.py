@@ -188,6 +188,8 @@ class QuestionsPage(Value):
 
     questions: tuple[QuestionInfo, ...]
     next_cursor: str | None = None
+    substitute: WaitpointId | None = None
+    """The run's only open question, if ``instead_of`` is given and the run has had no wait of that name."""
 
 
 class ListQuestionsArgs(Command[QuestionsPage]):
@@ -200,3 +202,5 @@ class ListQuestionsArgs(Command[QuestionsPage]):
     approvals_only: bool = False
     cursor: OptionalName | None = None
     limit: Annotated[int, Meta(ge=1, le=QUESTIONS_PAGE_MAX)] = QUESTIONS_PAGE
+    instead_of: Name | None = None
+    """With ``execution_id``, the name for which to find a ``substitute``."""

@@ -1,8 +1,11 @@
 """Approvals, signals by key and following, from the command line."""
 
+import asyncio
+from contextlib import contextmanager, suppress
+
 import pytest
 
-from flowfabric import Task, sync
+from flowfabric import SignalTimeout, Task, sync
 from flowfabric.testing import simulate
 
 pytestmark = pytest.mark.slow
@@ -67,3 +70,52 @@ def test_the_verdict_is_added_to_the_payload_for_a_plain_wait(shell, verb):
         sim.settle()
         shell.out(verb, run.execution_id, "--payload", '{"comment": "seen"}')
         assert run.result() == {"approved": verb == "approve", "comment": "seen"}
+
+
+@contextmanager
+def waiting(shell, handler):
+    ff = sync.FlowFabric()
+    registered = ff.handler(handler)
+    with simulate(ff, url=shell.url) as sim:
+        shell.url = sim.url
+        run = ff.submit(registered)
+        sim.advance(60)
+        yield sim, run
+
+
+@pytest.mark.parametrize("verb", ["approve", "refuse"])
+def test_the_only_open_question_is_answered_and_printed(shell, verb):
+    async def pay(task: Task):
+        return bool(await task.wait_for_approval(name="refund", question="Refund 7?"))
+
+    with waiting(shell, pay) as (_, run):
+        assert shell.run(verb, run.execution_id, "--signal", "approval")[0] == 1
+        shell.out(verb, run.execution_id)
+        assert "answered 'refund': Refund 7?" in shell.err
+        assert run.result() is (verb == "approve")
+
+
+def test_one_of_two_questions_needs_its_name(shell):
+    async def pay(task: Task):
+        await asyncio.gather(*(task.wait_for_approval(name=name) for name in "ab"))
+
+    with waiting(shell, pay) as (sim, run):
+        assert shell.run("approve", run.execution_id)[0] == 1
+        assert sorted(sim.waits(run)) == ["a", "b"]
+
+
+@pytest.mark.parametrize("wait", ["wait_for_approval", "wait_for_signal"])
+@pytest.mark.parametrize("end", ["answer", "timeout", "race"])
+def test_a_late_or_repeated_answer_does_not_reach_the_next_question(shell, wait, end):
+    async def pay(task: Task):
+        first = getattr(task, wait)("approval", timeout=1 if end == "timeout" else None)
+        with suppress(SignalTimeout):
+            await (task.race(first, task.sleep(1)) if end == "race" else first)
+        await task.wait_for_approval(name="refund")
+
+    with waiting(shell, pay) as (sim, run):
+        if end == "answer":
+            shell.out("approve", run.execution_id)
+            sim.settle()
+        assert shell.run("approve", run.execution_id)[0] == 1
+        assert sim.waits(run) == ["refund"]

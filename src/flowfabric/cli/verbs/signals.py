@@ -23,7 +23,7 @@ from flowfabric.client.approvals import open_approvals
 from flowfabric.client.runs import Run
 from flowfabric.contracts.ids import ExecutionId, WaitpointId
 from flowfabric.contracts.keyring import WaitpointToken
-from flowfabric.contracts.questions import AnswerQuestionArgs, RevokeAnswerArgs
+from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs, RevokeAnswerArgs
 from flowfabric.contracts.reads import DescribeExecutionArgs
 from flowfabric.contracts.signals import (
     DeliverApprovalSignalArgs,
@@ -41,9 +41,12 @@ from flowfabric.util.json_text import exact_builtins, exact_text, parse_exact
 if TYPE_CHECKING:
     from argparse import Namespace
 
+    from flowfabric.contracts.questions import QuestionInfo
     from flowfabric.contracts.signals import DeliverSignalResult
     from flowfabric.contracts.suspensions import PendingWaitpointInfo
     from flowfabric.engine.interface import AnyEngine
+
+DEFAULT_NAME: Final = "approval"
 
 EFFECTS: Final = {
     SignalEffect.RESUME_CONDITION_SATISFIED: "the run resumes",
@@ -67,28 +70,37 @@ def approve(arguments: Namespace) -> int:
 
 
 async def _approve(arguments: Namespace, answer: bytes) -> int:
-    """Answer the approval request named by ``--signal``.
+    """Answer the request named by ``--signal``, by default ``approval`` or else the only open question.
 
     If no such request is open, send the answer as an ordinary signal with that name instead.
     """
     has_token = is_server(arguments.url) and variable("FF_TOKEN")
     by = arguments.identity or ("" if has_token else user_name())
+    name = DEFAULT_NAME if arguments.signal is None else arguments.signal
+    answer_to = partial(AnswerQuestionArgs, execution_id=arguments.execution_id, by=by, payload=answer)
     async with open_engine(arguments) as engine:
         with suppress(errors.WaitpointNotFound, errors.ExecutionNotActive):
-            command = AnswerQuestionArgs(
-                execution_id=arguments.execution_id, name=arguments.signal, by=by, payload=answer
-            )
-            return _report(arguments, await engine.execute(command))
-        snapshot = await engine.execute(DescribeExecutionArgs(execution_id=arguments.execution_id))
-        if snapshot is None:
-            raise errors.ExecutionNotFound(arguments.execution_id)
-        waitpoint = await find_waitpoint(engine, arguments.execution_id, arguments.signal)
+            return _report(arguments, await engine.execute(answer_to(name=name)))
+        try:
+            snapshot = await engine.execute(DescribeExecutionArgs(execution_id=arguments.execution_id))
+            if snapshot is None:
+                raise errors.ExecutionNotFound(arguments.execution_id)
+            waitpoint = await find_waitpoint(engine, arguments.execution_id, name)
+        except (errors.WaitpointNotFound, errors.Unauthorized):  # a token may answer without reading runs
+            if arguments.signal is not None or not (
+                only := await _only_question(engine, arguments.execution_id)
+            ):
+                raise
+            outcome = await engine.execute(answer_to(name=only.waitpoint_id))
+            current = f" Now: {only.arguments}" if only.editable else ""
+            print_note(f"answered {only.name!r}: {only.question}{current}")
+            return _report(arguments, outcome)
         outcome = await engine.execute(
             DeliverApprovalSignalArgs(
                 execution_id=arguments.execution_id,
                 lane_id=snapshot.lane_id,
                 waitpoint_id=waitpoint.waitpoint_id,
-                signal_name=arguments.signal,
+                signal_name=name,
                 idempotency_suffix=waitpoint.waitpoint_id,
                 source_identity=arguments.identity or user_name(),
                 payload=answer,
@@ -96,6 +108,12 @@ async def _approve(arguments: Namespace, answer: bytes) -> int:
             )
         )
     return _report(arguments, outcome)
+
+
+async def _only_question(engine: AnyEngine, execution_id: ExecutionId) -> QuestionInfo | None:
+    """Return a run's only open question, unless a late or repeated answer may be meant for ``approval``."""
+    page = await engine.execute(ListQuestionsArgs(execution_id=execution_id, instead_of=DEFAULT_NAME))
+    return next((question for question in page.questions if question.waitpoint_id == page.substitute), None)
 
 
 async def send_signal(arguments: Namespace) -> int:

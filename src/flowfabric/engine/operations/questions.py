@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.questions import AnswerInfo, ListQuestionsArgs, QuestionInfo, QuestionsPage
 from flowfabric.core.filters import text_prefix
-from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, index_scope, question_order
+from flowfabric.core.indexes import ANYBODY, ASKED, QUESTIONS, WAITPOINTS, index_scope, question_order
 from flowfabric.core.projection import project
 from flowfabric.core.questions import is_overdue, open_question, people_asked, people_missing, waits_for
 from flowfabric.core.records import Execution, Payload, Signal, Waitpoint, key_for
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from flowfabric.engine.context import Context
 
 PREVIEW_BYTES: Final = 512
+_WAITPOINTS_CHUNK: Final = 500
 
 
 @operation(ListQuestionsArgs)
@@ -47,6 +49,7 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
             if args.of is None or waits_for(question, args.of, now)
         ]
 
+    substitute = None
     if args.execution_id is None:
         scopes = [
             (QUESTIONS, namespace) for namespace in await namespaces_in(engine, QUESTIONS, envelope.namespace)
@@ -68,14 +71,39 @@ async def list_questions(engine: Context, args: ListQuestionsArgs, envelope: Env
         )
         matching = sorted((pair for pair in matching if after is None or _row(pair) > after), key=_row)
         page, more = matching[: args.limit], len(matching) > args.limit
+        if page and args.instead_of is not None:
+            substitute = await _substitute(engine, args.execution_id, args.instead_of, now)
 
     keys = [key_for(kind, waitpoint.execution_id) for waitpoint, _ in page for kind in (Execution, Payload)]
     keys += [_answer_key(waitpoint, vote.sequence) for waitpoint, question in page for vote in question.votes]
     records = {record.key: record for record in await load_records(engine.store, list(set(keys))) if record}
     return QuestionsPage(
+        substitute=substitute,
         questions=tuple(_describe(waitpoint, question, records, now) for waitpoint, question in page),
         next_cursor=format_cursor(_row(page[-1])) if more and page else None,
     )
+
+
+async def _substitute(engine: Context, execution_id: str, name: str, now: int) -> str | None:
+    """Return the id of a run's only open question, unless any of its waits, open or closed, has this name."""
+    open_ids, after = [], None
+    while rows := await engine.store.read_index(
+        WAITPOINTS, execution_id, after=after, limit=_WAITPOINTS_CHUNK
+    ):
+        identities = [f"{execution_id}/{waitpoint_id}" for waitpoint_id in members(rows)]
+        for waitpoint in await load_all(engine.store, Waitpoint, identities):
+            asked = waitpoint.question and waitpoint.question.name
+            # A wait that has lost a race keeps its name only in its key, which is `name:ordinal`.
+            if name in (
+                asked,
+                re.sub(r":\d+$", "", waitpoint.waitpoint_key),
+                *waitpoint.required_signal_names,
+            ):
+                return None
+            if (question := open_question(waitpoint)) is not None and not is_overdue(question, now):
+                open_ids.append(waitpoint.waitpoint_id)
+        after = rows[-1]
+    return open_ids[0] if len(open_ids) == 1 else None
 
 
 def _row(pair: tuple[Waitpoint, Question]) -> tuple[int, str]:
