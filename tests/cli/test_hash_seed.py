@@ -171,8 +171,8 @@ def test_the_second_import_meets_nothing_of_the_first():
 
 def test_a_failed_restart_names_the_remedy_but_not_the_seed():
     Path("broken").touch(0o755)
-    write_app("sys.executable = './broken'")
-    log = Start(FF_URL=URL, FF_DEBUG="1", code=REFUSED).log
+    write_app("sys.executable = './broken'", url=URL)
+    log = Start(FF_DEBUG="1", code=REFUSED).log
     assert "Set PYTHONHASHSEED" in log
     assert seed_of(URL) not in log
 
@@ -223,3 +223,35 @@ def test_the_console_script_keeps_its_supervisor_and_its_instrumentation():
         start = Start("--url", URL, program=program, NOTIFY_SOCKET="notify", **exporters)
         assert supervisor.recv(100, socket.MSG_DONTWAIT) == b"READY=1"
     assert (start.has_seed(seed), start.imports, start.seen) == (True, 1, [os.getpid(), True])
+
+
+def test_the_first_worker_of_a_named_store_imports_the_app_once(url):
+    start = Start(FF_URL=url)
+    assert (start.has_seed(seed_of(url)), start.imports) == (True, 1)
+
+
+def test_a_worker_restarts_if_its_new_store_has_got_another_seed():
+    write_app("from flowfabric import sync\nwith sync.FlowFabric(): pass")
+    start = Start(FF_URL=URL)
+    assert (start.has_seed(seed_of(URL)), start.imports) == (True, 2)
+
+
+@pytest.mark.parametrize(
+    ("tool", "typed"), [("pdb", "continue\n"), ("pdb", "break app.py:2\nc\nc\n"), ("memray run -q", "")]
+)
+def test_a_worker_keeps_its_process_under_a_debugger_or_profiler(tool, typed):
+    start = Start(program=(sys.executable, "-m", *tool.split(), "-m", "flowfabric"), stdin=typed, FF_URL=URL)
+    assert (start.variable, start.imports, WARNING in start.log) == (None, 1, True)
+
+
+@pytest.mark.parametrize("hook", ["settrace", "setprofile"])
+def test_a_hook_that_the_import_sets_prevents_a_restart(hook):
+    write_app(f"sys.{hook}(lambda *_: None)", url=URL)
+    start = Start()
+    assert (start.variable, start.imports, WARNING in start.log) == (None, 1, True)
+
+
+@pytest.mark.parametrize("tool", ["cProfile", "coverage run --include app.py"])
+def test_a_worker_gets_the_seed_under_cprofile_and_coverage(tool):
+    start = Start(program=(sys.executable, "-m", *tool.split(), "-m", "flowfabric"), FF_URL=URL)
+    assert start.has_seed(seed_of(URL))

@@ -51,7 +51,9 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
 
                     arguments.seed_adoption = HashSeedAdoption(arguments.verb, arguments.settings.file)
                     if project is None:
-                        arguments.seed_adoption.before_import(arguments.url, arguments.namespace)
+                        arguments.seed_adoption.before_import(
+                            arguments.url, arguments.namespace, is_default=not arguments.settings.value("url")
+                        )
                 from flowfabric.cli.ignored_options import check_ignored_options
                 from flowfabric.cli.session import run
 

@@ -3,6 +3,8 @@
 Python reads the variable only when it starts, so the worker restarts. The app decides which store it uses,
 but importing it may be slow and have side effects. So a worker first takes the seed of the store that its
 settings name, and restarts after the import only if that was not possible or the app uses another store.
+A new store has no seed, and must not be created before the app has chosen it. So the worker picks a seed,
+and offers it after the import.
 """
 
 from __future__ import annotations
@@ -10,12 +12,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
-from flowfabric.cli.restart import ProcessStart, restart_obstacle, restore_process_name
-from flowfabric.contracts.keyring import ReadHashSeedArgs
+from flowfabric.cli.restart import (
+    ProcessStart,
+    is_debugged_or_profiled,
+    restart_obstacle,
+    restore_process_name,
+)
+from flowfabric.contracts.keyring import HASH_SEED_MAX, ReadHashSeedArgs
 from flowfabric.core.records import KEYRING_ID, Keyring, key_for
 from flowfabric.errors import FlowFabricError
 from flowfabric.stores.urls import is_in_memory, is_server, store_exists, store_for
@@ -32,7 +40,7 @@ EARLY_READ_S: Final = 2.0
 """How long to wait for a store that the app may not use. After that, the app is imported first."""
 
 _SOURCE_VARIABLE: Final = "_FLOWFABRIC_HASH_SEED_SOURCE"
-"""Tells a restarted worker that its seed is not the user's, and whether ``settings`` or ``app`` chose it."""
+"""Tells a restarted worker that its seed is not the user's, and where it comes from."""
 _REMEDY: Final = f"Set {VARIABLE} to the same secret number for all workers of the store."
 
 log = logging.getLogger("flowfabric.cli")
@@ -58,11 +66,14 @@ class HashSeedAdoption:
         if sys.flags.ignore_environment and self._seed != "random":
             self._seed, self._obstacle = "", f"Python ignores {VARIABLE} unless you remove -E and -I"
 
-    def before_import(self, url: str, namespace: str) -> None:
-        """Adopt the seed of the store that the settings name, if it can be read without any change to it."""
+    def before_import(self, url: str, namespace: str, *, is_default: bool) -> None:
+        """Adopt the seed of the store that the settings name, if it can be read without any change to it.
+
+        For a new store, pick one. If the default store is missing, though, the app probably names another.
+        """
         if self._source == "settings":
             self._adopted_store = url, Path.cwd()
-        if self._seed or self._obstacle or is_in_memory(url):
+        if self._seed or self._obstacle or is_in_memory(url) or is_debugged_or_profiled():
             return
         # If the app uses this store, its warnings and errors are reported when the app opens it.
         disabled_level = logging.root.manager.disable
@@ -75,6 +86,8 @@ class HashSeedAdoption:
             logging.disable(disabled_level)
         if seed is not None:
             self._restart(seed, "settings")
+        if not is_default and not is_server(url):
+            self._restart(secrets.randbelow(HASH_SEED_MAX) + 1, "offer")
 
     def after_import(self, app: FlowFabric) -> None:
         """Adopt the seed of the app's store, without starting the app.
@@ -86,14 +99,19 @@ class HashSeedAdoption:
             os.environ[VARIABLE] = self._seed  # for pool processes, in case the import has changed it
         # A relative path names another file if the import has changed the working directory.
         is_provisional = self._source == "settings" and self._adopted_store != (app.url, Path.cwd())
-        if (self._seed and not is_provisional) or app._is_opened_once():  # noqa: SLF001
+        offer = int(self._seed) if self._source == "offer" and self._seed else None
+        if (self._seed and not is_provisional and offer is None) or app._is_opened_once():  # noqa: SLF001
             return
         if self._obstacle:
             _warn(self._obstacle)
-        elif (seed := _run(_seed_of(app))) is not None and str(seed) != self._seed:
-            self._restart(seed, "app")
+        elif (seed := _run(_seed_of(app, offer))) is not None and str(seed) != self._seed:
+            # The import may have attached a debugger.
+            if is_debugged_or_profiled():
+                _warn("it runs under a debugger or a profiler")
+            else:
+                self._restart(seed, "app")
 
-    def _restart(self, seed: int, source: Literal["settings", "app"]) -> NoReturn:
+    def _restart(self, seed: int, source: Literal["settings", "offer", "app"]) -> NoReturn:
         self._start.restart({VARIABLE: str(seed), _SOURCE_VARIABLE: source}, remedy=_REMEDY)
 
 
@@ -120,13 +138,20 @@ async def _existing_seed(url: str, namespace: str) -> int | None:
     return ring.hash_seed if isinstance(ring, Keyring) else None
 
 
-async def _seed_of(app: FlowFabric) -> int | None:
+async def _seed_of(app: FlowFabric, offer: int | None) -> int | None:
     """Return the seed of an app's store, or warn and return None if its server does not provide one."""
     from flowfabric.client.connect import open_engine
 
     token = app._token  # noqa: SLF001
     engine = await open_engine(
-        app.url, None, token=token, namespace=app.namespace, layers=(), metrics=None, tracing=None
+        app.url,
+        None,
+        token=token,
+        namespace=app.namespace,
+        layers=(),
+        metrics=None,
+        tracing=None,
+        hash_seed=offer,
     )
     try:
         seed = (await engine.execute(ReadHashSeedArgs())).seed

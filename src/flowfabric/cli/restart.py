@@ -10,6 +10,7 @@ import atexit
 import os
 import sys
 import threading
+import traceback
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing import active_children, parent_process
@@ -79,6 +80,28 @@ def restart_obstacle(command: str) -> str | None:
     if not is_own_command_line or sys.argv[0] == "-" or parent_process() is not None:
         return "it runs inside another program"
     return None
+
+
+def is_debugged_or_profiled() -> bool:
+    """Return whether a restart would take this process from a debugger, or from a trace or profile function.
+
+    Those of coverage.py and cProfile do not count, because they start again with the command line.
+    """
+    # A debugger may have no trace function: it has no breakpoints yet, or it uses sys.monitoring.
+    monitoring, pydevd = getattr(sys, "monitoring", None), sys.modules.get("pydevd")
+    if (
+        (monitoring is not None and monitoring.get_tool(monitoring.DEBUGGER_ID) is not None)
+        or (pydevd is not None and pydevd.get_global_debugger() is not None)
+        or any(frame.f_globals.get("__name__") == "bdb" for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
+    ):
+        return True
+    # Python does not show a C function such as memray's, but it shows the hook for new threads.
+    for hook in (sys.gettrace(), sys.getprofile(), threading.gettrace(), threading.getprofile()):
+        classes = type(getattr(hook, "__self__", hook)).__mro__
+        packages = {kind.__module__.partition(".")[0] for kind in classes}
+        if hook is not None and packages.isdisjoint(("coverage", "_lsprof")):
+            return True
+    return False
 
 
 def restore_process_name() -> None:

@@ -48,8 +48,11 @@ async def open_engine(
     layers: Iterable[Layer],
     metrics: Metrics | None,
     tracing: Tracing | None,
+    hash_seed: int | None = None,
 ) -> AnyEngine:
     """Create and start an app's engine. The arguments are the same as for ``FlowFabric``.
+
+    A new store gets ``hash_seed``, if one is given.
 
     Raises:
         RuntimeError: this is a pool process, and the app is in a simulation.
@@ -72,7 +75,7 @@ async def open_engine(
         tracing.backend = durability.store
     if not is_remote:
         try:
-            await seed_signing_key(engine)
+            await seed_signing_key(engine, hash_seed)
         except BaseException:
             await engine.stop()
             raise
@@ -100,13 +103,15 @@ def server_engine(
     return HttpEngine(url, token=api_token, namespace=namespace, layers=layers, tracing=tracing)
 
 
-async def seed_signing_key(engine: AnyEngine) -> None:
+async def seed_signing_key(engine: AnyEngine, hash_seed: int | None = None) -> None:
     """Store the first signing key, unless a key already exists. If two processes race, the first wins."""
     kids = await engine.execute(ListWaitpointHmacKidsArgs())
     note_key_ids(kids.current_kid or "", *(key.kid for key in kids.verifying))
     if kids.current_kid is None:
         secret = variable("FF_WAITPOINT_HMAC_SECRET") or secrets.token_hex(32)
-        await engine.execute(SeedWaitpointHmacSecretArgs(kid=FIRST_KID, secret_hex=secret))
+        await engine.execute(
+            SeedWaitpointHmacSecretArgs(kid=FIRST_KID, secret_hex=secret, hash_seed=hash_seed)
+        )
 
 
 def duties_of(

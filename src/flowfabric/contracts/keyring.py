@@ -144,6 +144,8 @@ class SeedWaitpointHmacSecretArgs(Command[SeedOutcome]):
 
     kid: str
     secret_hex: SecretHex
+    hash_seed: Annotated[int, Meta(ge=1, le=HASH_SEED_MAX)] | None = None
+    """The store's hash seed, if this key is the first. By default, the seed follows from the key."""
 
     def validate(self) -> None:
         """Check the key id, and that the secret has 64 digits."""

@@ -26,7 +26,7 @@ from flowfabric.contracts.conditions import ByName, Composite, Count
 from flowfabric.contracts.cursors import StreamCursor
 from flowfabric.contracts.executions import ExecutionCompleted, UpdateProgressArgs
 from flowfabric.contracts.ids import LeaseFence
-from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs, WaitpointToken
 from flowfabric.contracts.leases import (
     IssueReclaimGrantOutcome,
     LeaseWasRevoked,
@@ -96,6 +96,7 @@ OMITTED: dict[_Struct, tuple[str, ...]] = {
     StreamFrames: ("closed_at", "closed_reason"),
     ExecutionCompleted: ("unread_signals",),
     FrameAppended: ("summary_version",),
+    SeedWaitpointHmacSecretArgs: ("hash_seed",),
 }
 # Integer fields that are serialised as strings of digits.
 DIGITS: dict[_Struct, tuple[str, ...]] = {

@@ -48,7 +48,7 @@ class Keyring(Record):
     kept_store_id: str = ""
     """The store's id, from the first rotation on. Until then, it follows from the oldest key."""
     kept_hash_seed: int = 0
-    """The hash seed, kept in the same way."""
+    """The hash seed, kept in the same way, or from the start if a worker has offered it."""
 
     def __repr__(self) -> str:
         return f"Keyring(current_kid={self.current_kid!r}, keys={self.keys!r})"

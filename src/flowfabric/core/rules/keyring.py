@@ -60,7 +60,7 @@ def seed_secret(work: Work, args: SeedWaitpointHmacSecretArgs) -> SeedOutcome:
     secret = bytes.fromhex(args.secret_hex)
     ring = keyring(work)
     if ring is None:
-        work.add(_new_ring(args.kid, secret, work.now))
+        work.add(_new_ring(args.kid, secret, work.now, args.hash_seed or 0))
         return SecretSeeded(kid=args.kid)
     same = _has_secret(ring, args.kid, secret)
     if same is None:
@@ -90,7 +90,7 @@ def list_kids(work: Work, args: ListWaitpointHmacKidsArgs) -> WaitpointHmacKids:
 
 @rule(ReadHashSeedArgs, subject=no_subject, reads=keyring_key)
 def read_hash_seed(work: Work, args: ReadHashSeedArgs) -> HashSeed:
-    """Return the hash seed, which the first signing key determines."""
+    """Return the hash seed, which is fixed with the first signing key."""
     ring = keyring(work)
     return HashSeed(seed=None if ring is None else ring.hash_seed)
 
@@ -126,9 +126,9 @@ def rotate_secret(work: Work, args: RotateWaitpointHmacSecretArgs) -> RotateWait
     return SecretRotated(previous_kid=previous_kid, new_kid=kid, gc_count=len(expired))
 
 
-def _new_ring(kid: str, secret: bytes, now: int) -> Keyring:
+def _new_ring(kid: str, secret: bytes, now: int, hash_seed: int = 0) -> Keyring:
     key = SigningKey(kid=kid, secret=secret, installed_at=now)
-    return Keyring(current_kid=kid, keys=(key,))
+    return Keyring(current_kid=kid, keys=(key,), kept_hash_seed=hash_seed)
 
 
 def _has_secret(ring: Keyring, kid: str, secret: bytes) -> bool | None:
