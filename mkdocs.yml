@@ -70,6 +70,7 @@ nav:
   - Integrations:
       - django.md
       - fastapi.md
+      - flask.md
       - model-sdks.md
       - pydantic-ai.md
       - mcp.md
@@ -121,6 +122,7 @@ nav:
           - reference/overrides.md
           - reference/django.md
           - reference/fastapi.md
+          - reference/flask.md
           - reference/model-sdks.md
           - reference/pydantic-ai.md
           - reference/mcp.md

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from datetime import datetime
     from types import FrameType
 
+    from flask import Flask
+
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.client.approvals import OpenApproval
     from flowfabric.client.cron import Cron, Every
@@ -73,6 +75,7 @@ class FlowFabric(HandlerRegistry):
         self._app = self._inner = AsyncFlowFabric(url, **options)
         self._portal = Portal(self.start, self._start_on_first_use)
         self._is_kept_started = self._is_opening = False
+        self._flask_app: Flask | None = None
         super().__init__(self._app.handlers)
         self._carried = self._app._carried  # noqa: SLF001 - the two apps are one to their users
         self.url = self._app.url
@@ -207,7 +210,7 @@ class FlowFabric(HandlerRegistry):
             self._is_kept_started &= self._portal.has_users
 
     def _start_on_first_use(self) -> None:
-        """Start an app that is not running if Django's settings name it, since a view cannot use ``with``."""
+        """Start a Flask or Django project's app if it is not running, since a view cannot use ``with``."""
         engines, lock = self._app._engines, self._portal.start_lock  # noqa: SLF001
         # Wait for another thread's first use, since this call may need the budgets of its `on_start`.
         if self._is_opening and not engines.is_kept_open() and lock.acquire(timeout=_OPENING_WAIT_S):
@@ -216,7 +219,7 @@ class FlowFabric(HandlerRegistry):
             return
         with lock:
             is_unused = not self._portal.has_users
-        if is_unused and task_backend_of(self) is not None:
+        if is_unused and (self._flask_app is not None or task_backend_of(self) is not None):
             self._keep_started()
 
     def _keep_started(self) -> None:

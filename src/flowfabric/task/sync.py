@@ -23,6 +23,7 @@ from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import SyncReservation
 from flowfabric.util.arguments import require_one_input
+from flowfabric.util.flask_contexts import branch_in_app_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -779,4 +780,4 @@ def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any,
                 "in a sync handler, a branch must be a sync function without arguments, such as "
                 f"lambda: task.step(...), not {type(function).__name__}"
             )
-    return [run_branch_in_thread(function, is_concurrent=True) for function in functions]
+    return [run_branch_in_thread(branch_in_app_context(one), is_concurrent=True) for one in functions]

@@ -14,6 +14,7 @@ import inspect
 import logging
 import math
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
@@ -47,6 +48,7 @@ from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout, timer_key
 from flowfabric.task.journal.step_values import coded_step_bytes
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
+from flowfabric.util.flask_contexts import FLASK, step_in_app_context
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -334,6 +336,8 @@ class Tries:
         branch.gate, branch.is_in_step = gate, True
         branch.cancel_scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
+        if FLASK in sys.modules:
+            function = step_in_app_context(function, in_thread=invoke is not None)
         if invoke is not None:
             function = functools.partial(self._report_if_abandoned, function)
         elif function.func is asyncio.to_thread and function.args:

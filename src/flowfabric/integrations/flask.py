@@ -1,0 +1,44 @@
+"""Flask integration: an app that starts on first use, and application contexts for its handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from flask import Flask
+
+from flowfabric.handlers.dependencies import Depends, app_dependencies
+from flowfabric.sync import FlowFabric
+from flowfabric.util.flask_contexts import flask_app
+
+__all__ = ["init_app"]
+
+
+def init_app(ff: FlowFabric, app: Flask) -> None:
+    """Connect ``ff`` to a Flask app, in place of any earlier one. Call it before a worker starts.
+
+    ``ff`` then opens its store on first use, so a web server may fork first. Each call of a handler, each try
+    of a step and each branch of a sync handler gets a new application context, except in a pool process.
+
+    Raises:
+        TypeError: ``ff`` is not a ``flowfabric.sync.FlowFabric``, or ``app`` is not a ``Flask`` object.
+    """
+    # Unlike `isinstance`, this refuses the proxy `current_app`, which is unbound in a worker.
+    if not (isinstance(ff, FlowFabric) and issubclass(type(app), Flask)):
+        given = " and ".join(f"{type(one).__module__}.{type(one).__name__}" for one in (ff, app))
+        raise TypeError(f"init_app takes a flowfabric.sync.FlowFabric and a Flask app, but got {given}.")
+
+    def application_context() -> Iterator[None]:
+        latest = ff._flask_app  # noqa: SLF001
+        assert latest is not None
+        token = flask_app.set(latest)
+        try:
+            with latest.app_context():
+                yield
+        finally:
+            flask_app.reset(token)
+
+    if ff._flask_app is None:  # noqa: SLF001
+        # It comes first, so that the other providers can use the context.
+        first = app_dependencies([Depends(application_context)])
+        ff._app._dependencies = first + ff._app._dependencies  # noqa: SLF001
+    ff._flask_app = app  # noqa: SLF001

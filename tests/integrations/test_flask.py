@@ -1,0 +1,251 @@
+"""Handlers, steps and branches have their own Flask contexts, and views need not start the app."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from flask import Flask, current_app, has_app_context
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import make_url
+
+import flowfabric
+from flowfabric import Depends, SyncTask, Task
+from flowfabric.errors import UnusableConnection
+from flowfabric.integrations.flask import init_app
+from flowfabric.integrations.sqlalchemy import once, step_table, within
+from flowfabric.sync import FlowFabric
+from flowfabric.testing import crash_at_each_step, simulate
+from tests.support.postgres import server
+
+pytestmark = pytest.mark.library
+
+db = SQLAlchemy()
+
+
+class FlaskRow(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+
+
+def create_app(ff, database):
+    app = Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = database
+    db.init_app(app)
+    init_app(ff, app)
+    with app.app_context():
+        db.create_all()
+    return app
+
+
+@pytest.fixture
+def ff(tmp_path):
+    ff = FlowFabric(f"sqlite:///{tmp_path}/store.db", strict=True)
+    yield ff
+    ff.stop()
+
+
+@pytest.fixture
+def app(ff, tmp_path):
+    yield (app := create_app(ff, f"sqlite:///{tmp_path}/shop.db"))
+    with app.app_context():
+        db.engine.dispose()
+
+
+class Sessions:
+    def __init__(self):
+        self.seen = []
+
+    def use(self, item=None):
+        FlaskRow.query.count()
+        self.seen.append(db.session())
+
+    async def use_async(self, item=None):
+        await asyncio.sleep(0)
+        self.use()
+
+    def assert_separate_and_closed(self, count):
+        assert len(self.seen) == len(set(self.seen)) == count
+        assert not any(session.in_transaction() for session in self.seen)
+
+
+CALLS = {
+    "map": (3, lambda task, s: task.map(s.use, [1, 2, 3])),
+    "async map": (3, lambda task, s: task.map(s.use_async, [1, 2, 3])),
+    "step": (1, lambda task, s: task.step("use", s.use)),
+    "timeout": (1, lambda task, s: task.with_options(timeout=60).step("use", s.use)),
+    "to_thread": (1, lambda task, s: task.step("use", asyncio.to_thread, s.use, item=1)),
+    "compensation": (1, lambda task, s: task.on_end("use", s.use)),
+    "wait": (1, lambda task, s: task.sleep(3_600)),
+}
+SYNC_CALLS = CALLS | {
+    "gather": (2, lambda task, s: task.gather(s.use, s.use)),
+    "quorum": (2, lambda task, s: task.quorum(2, [s.use, s.use])),
+    "race": (1, lambda task, s: task.race(s.use)),
+}
+
+
+@pytest.mark.parametrize("name", SYNC_CALLS)
+def test_each_part_of_a_sync_handler_has_its_own_session(ff, app, name):
+    sessions, (count, call) = Sessions(), SYNC_CALLS[name]
+
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        sessions.use()
+        call(task, sessions)
+
+    with simulate(ff):
+        ff.submit(work).result()
+        sessions.assert_separate_and_closed(1 + count)
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_each_part_of_an_async_handler_has_its_own_session(ff, app, name):
+    sessions, (count, call) = Sessions(), CALLS[name]
+
+    @ff.handler
+    async def work(task: Task) -> None:
+        sessions.use()
+        await call(task, sessions)
+
+    with simulate(ff):
+        ff.submit(work).result()
+        sessions.assert_separate_and_closed(1 + count)
+
+
+def test_a_rollback_has_contexts(ff, app):
+    in_handler, in_compensation = Sessions(), Sessions()
+
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        in_handler.use()
+        task.on_rollback("use", in_compensation.use)
+        raise ValueError("sold out")
+
+    with simulate(ff):
+        ff.submit(work).wait()
+    in_compensation.assert_separate_and_closed(1)
+    assert in_compensation.seen[0] not in in_handler.seen
+
+
+def test_a_simulation_may_follow_a_first_use(ff, app):
+    @ff.handler
+    def work() -> str:
+        return current_app.name
+
+    real = ff.submit(work)
+    with simulate(ff):
+        assert ff.submit(work).result() == "shop"
+    assert [run.execution_id for run in ff.runs()] == [real.execution_id]
+
+
+def test_a_retry_does_not_commit_the_rows_of_the_failed_try(ff, app):
+    failures = [ConnectionError()]
+
+    def insert() -> int:
+        db.session.add(FlaskRow())
+        if failures:
+            raise failures.pop()
+        db.session.commit()
+        return FlaskRow.query.count()
+
+    @ff.handler
+    def work(task: SyncTask) -> int:
+        return task.with_options(retries=1).step("insert", insert)
+
+    with simulate(ff):
+        assert ff.submit(work).result() == 1
+
+
+@pytest.mark.parametrize("kind", ["blocking", "awaiting"])
+def test_a_database_step_writes_once_through_crashes(ff, app, kind):
+    def insert(session) -> None:
+        session.add(FlaskRow())
+
+    @ff.handler
+    def blocking(task: SyncTask) -> None:
+        task.step("insert", once(task, db.session.session_factory, insert))
+
+    @ff.handler
+    async def awaiting(task: Task) -> None:
+        await task.step("insert", once(task, db.session.session_factory, insert))
+
+    with app.app_context():
+        step_table.create(db.engine)
+    counts = set()
+    for _ in crash_at_each_step(ff, ff.handlers[kind]):
+        with app.app_context():
+            counts.add(FlaskRow.query.delete())
+            db.session.commit()
+    assert counts == {1}
+
+
+def test_providers_get_one_context_of_the_latest_app():
+    events = []
+    ff = FlowFabric(dependencies=[Depends(lambda: events.append(current_app.name))])
+    for name in ("first", "second"):
+        init_app(ff, app := Flask(name))
+        app.teardown_appcontext(lambda _: events.append("closed"))
+
+    @ff.handler
+    def work() -> None:
+        events.append("handler")
+
+    with simulate(ff):
+        ff.submit(work).result()
+    assert events == ["second", "handler", "closed"]
+
+
+def test_another_app_is_unaffected(app):
+    other = FlowFabric()
+
+    @other.handler
+    def work(task: SyncTask) -> bool:
+        return task.step("look", has_app_context)
+
+    with pytest.raises(RuntimeError, match="not started"):
+        other.submit(work)
+    with simulate(other):
+        assert other.submit(work).result() is False
+
+
+def test_concurrent_first_requests_open_the_store_once(ff, app, tmp_path):
+    starts = []
+    ff.on_start(lambda: starts.append(1))
+    app.post("/")(lambda: ff.submit("work").execution_id)
+    assert not (tmp_path / "store.db").exists()
+    with ThreadPoolExecutor(8) as pool:
+        assert set(pool.map(lambda _: app.test_client().post("/").status_code, range(8))) == {200}
+    assert (starts, len(list(ff.runs()))) == ([1], 8)
+
+
+def test_wrong_arguments_are_refused(ff, app):
+    for arguments in ((app, ff), (flowfabric.FlowFabric(), app), (ff, create_app), (ff, current_app)):
+        with app.app_context(), pytest.raises(TypeError, match="and a Flask app, but got"):
+            init_app(*arguments)
+
+
+@pytest.mark.server
+def test_a_run_commits_or_rolls_back_with_the_request():
+    ff = FlowFabric(server().url(schema="flask", durability="D1"))
+    app = create_app(ff, make_url(server().url()).set(drivername="postgresql+psycopg"))
+
+    @app.post("/<ending>")
+    def order(ending):
+        db.session.add(row := FlaskRow())
+        run = within(ff, db.session).submit("work", row.id)
+        if ending == "commit":
+            db.session.commit()
+        return run.execution_id
+
+    try:
+        with simulate(ff), app.app_context(), pytest.raises(UnusableConnection):
+            order("commit")
+        assert app.test_client().post("/leave").status_code == 200
+        committed = app.test_client().post("/commit").text
+        assert [run.execution_id for run in ff.runs()] == [committed]
+        with app.app_context():
+            assert FlaskRow.query.count() == 1
+    finally:
+        ff.stop()
+        with app.app_context():
+            db.drop_all()
+            db.engine.dispose()
