@@ -87,6 +87,7 @@ nav:
       - inspecting.md
       - failures.md
       - deleting.md
+      - debugging.md
       - troubleshooting.md
       - backup.md
       - security.md
@@ -108,6 +109,7 @@ nav:
           - reference/processes.md
           - reference/testing.md
           - reference/versions.md
+          - reference/debugging.md
           - reference/branches.md
           - reference/children.md
           - reference/flows.md

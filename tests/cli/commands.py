@@ -33,6 +33,7 @@ ARGUMENTS = {
         f"schedule {action}": "nightly"
         for action in ("show", "remove-overrides", "pause", "resume", "trigger", "delete")
     },
+    "debug": "{app} {run}",
     "submit": "order",
     "lock": "door",
     "completion": "bash",

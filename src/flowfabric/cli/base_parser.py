@@ -122,6 +122,24 @@ class RunParser(Parser):
         return parsed, extra
 
 
+class AppRunParser(Parser):
+    """The parser of a subcommand that takes an app and an optional run's id. A project may omit the app."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments, and find an id that stands in the app's place or follows an option."""
+        parsed, extra = super().parse_known_args(args, namespace)
+        if (parsed.app or "").startswith("{fp:"):
+            if any(action.dest == "app" and action.required for action in self._actions):
+                self.error("name the app before the run's ID, such as app:ff")
+            parsed.app, extra = None, [parsed.app, *extra]
+        if parsed.execution_id is None and extra and not extra[0].startswith("-"):
+            try:
+                parsed.execution_id = values.execution_id(extra.pop(0))
+            except argparse.ArgumentTypeError as error:
+                self.error(f"argument ID: {error}")
+        return parsed, extra
+
+
 class ActionParser(Parser):
     """The parser of a subcommand that has actions, such as ``schedule create`` and ``schedule list``.
 

@@ -46,6 +46,15 @@ alerts for a handler's first failure:
   The rule in deploy/alerts.yaml waits until 5% of a handler's runs fail."""
 
 EPILOGS: Final = {
+    "debug": """\
+examples:
+  flowfabric debug app:ff --key order-4711 --pdb
+  flowfabric debug app:ff --key order-4711 --save order.json
+  flowfabric debug app:ff --from order.json
+
+Code between steps does run, and the handler's dependencies are opened, as in
+`check`. The exit code is 1 if the code does not fit the journal, 2 if the run
+cannot be followed, and otherwise 0, however the run ended.""",
     "list": """\
 examples:
   flowfabric list --tag customer=acme

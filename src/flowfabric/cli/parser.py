@@ -9,7 +9,15 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from flowfabric.cli import values
-from flowfabric.cli.base_parser import ActionParser, KeyChoice, Parser, RunParser, as_sentence, common_options
+from flowfabric.cli.base_parser import (
+    ActionParser,
+    AppRunParser,
+    KeyChoice,
+    Parser,
+    RunParser,
+    as_sentence,
+    common_options,
+)
 from flowfabric.cli.exits import EXIT_CODES
 from flowfabric.cli.guides import COMMON_TASKS, EPILOGS, GuideFormatter, OverviewFormatter
 from flowfabric.cli.options import given_options, misplaced_option
@@ -169,6 +177,17 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("APP", _APP)
     verb.add("--kind HANDLER", "only runs of this handler")
     verb.add("--strict", "judge the app as a strict one, so that drift fails the check too")
+
+    summary = "re-run one run's handler from its journal, without starting a step or changing the store"
+    verb = _verb(verbs, "debug", summary, "debug:debug", writes=False, parser_class=AppRunParser)
+    verb.add("APP", _APP)
+    verb.add(
+        "[ID]", "the run's full id; omit it with --key or --from", values.execution_id, dest="execution_id"
+    )
+    verb.add("--key KEY", "the run's idempotency key; if several runs have it, the newest is used")
+    verb.add("--from FILE", "read the run from a recording, and open no store", dest="recording")
+    verb.add("--save FILE", "also write the run to a new file, as a recording")
+    verb.add("--pdb", "open Python's debugger before the failed or next step, or at the handler's exception")
 
     summary = "submit a run, and optionally wait for its result"
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)

@@ -167,6 +167,12 @@ class Codecs:
         twin.workers, twin.is_read_only = set(), True
         return twin
 
+    def reading_with(self, codec: Codec) -> Codecs:
+        """Return a read-only copy in which an async codec replaces any other of its name."""
+        twin = self.read_only()
+        twin._codecs = {**self._codecs, codec.name: codec}  # noqa: SLF001 - the same class
+        return twin
+
     async def encode(
         self, data: bytes, encoding: str | None, *, is_compared: bool = False, items: int | None = None
     ) -> tuple[bytes, str | None]:

@@ -97,7 +97,7 @@ class RunState:
     async def _load(self, lock: str) -> tuple[bytes | None, str | None]:
         leased, revision = self._journal.leased, self._journal.claim.state_revision
         is_rollback = self._journal.claim.rollback is not None
-        entries = self._journal.recorded.values() if is_rollback else ()
+        entries = self._journal.recorded.values() if is_rollback or leased.lease.observer else ()
         if copies := [entry for entry in entries if role_of(entry) is Role.STATE_COPY]:
             # After a corrected input, the steps may have run with the state of another lock.
             prefix = _copy_prefix(lock)

@@ -3,14 +3,15 @@
 import sys
 from functools import partial
 
+from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.trial import Trial
 from tests.campaigns.runner import make_parser, play_cases
 from tests.support.caches import CACHE_MODES
 
 
-def make_trial(cache_modes, seed, number):
-    return Trial(generate(seed, number), cache_modes[number % len(cache_modes)])
+def make_trial(kind, cache_modes, seed, number):
+    return kind(generate(seed, number), cache_modes[number % len(cache_modes)])
 
 
 if __name__ == "__main__":
@@ -18,5 +19,8 @@ if __name__ == "__main__":
     parser.add_argument(
         "--cache", nargs="+", default=CACHE_MODES, choices=CACHE_MODES, help="programs take the modes in turn"
     )
+    parser.add_argument("--debug", action="store_true", help="also debug each run once it has ended")
     options = parser.parse_args()
-    sys.exit(play_cases(options, partial(make_trial, options.cache)))
+    sys.exit(
+        play_cases(options, partial(make_trial, DebuggedTrial if options.debug else Trial, options.cache))
+    )

@@ -4,6 +4,7 @@ import dataclasses
 
 import pytest
 
+from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.trial import Trial
 from tests.support.caches import CACHE_MODES
@@ -34,6 +35,12 @@ async def test_a_resident_or_evicted_handler_sees_the_same_in_every_run(number):
 async def test_a_handler_sees_the_same_in_every_run_on_every_store(sim_backend, sim_url, number):
     program = generate(sim_backend, number)
     assert await Trial(program, CACHE_MODES[number % 3]).play(sim_url) == [], str(program)
+
+
+@pytest.mark.parametrize("number", range(24))
+async def test_debug_ends_as_the_run_did(number):
+    program = generate(3, number)
+    assert await DebuggedTrial(program).play() == [], str(program)
 
 
 TIMEOUT_AFTER_A_FAILED_GROUP = """

@@ -67,6 +67,7 @@ class Trial:
 
     def __init__(self, program, cache="off"):
         self.program, self.cache = program, cache
+        self.retries = int(program.disturbance == "retry")
         self.faults = []
         self.binding = {}
         """The values that were seen and built on."""
@@ -112,10 +113,13 @@ class Trial:
             await self.disturb(run)
             if "end" in await self.sim.waits(run):
                 await self.run_last_time(run)
-            view = await run.view()
-            if view.public_state not in ("completed", "cancelled"):
-                why = await self.sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
-                self.faults.append(f"it is {view.public_state}: {view.failure_reason or why.sentence}")
+            await self.judge(run)
+
+    async def judge(self, run):
+        view = await run.view()
+        if view.public_state not in ("completed", "cancelled"):
+            why = await self.sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
+            self.faults.append(f"it is {view.public_state}: {view.failure_reason or why.sentence}")
 
     async def disturb(self, run):
         """Answer one wait after the other, and let time pass, until the handler is at its last wait."""
@@ -199,9 +203,8 @@ class Trial:
             task.wait_for_signal("end")
             return None
 
-        retries = int(program.disturbance == "retry")
         # The programs wait inside `with` and `try`/`finally`, so they stay in memory only if they opt in.
-        options = {"version": program.version, "retries": retries, "resident": True}
+        options = {"version": program.version, "retries": self.retries, "resident": True}
         ff.handler(plain if program.is_plain else handler, name="handler", **options)
         return ff
 

@@ -6,11 +6,10 @@ A worker with that code would hold them back or, in an ordinary app without vers
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from collections import Counter
-from contextlib import contextmanager, redirect_stdout
-from typing import TYPE_CHECKING, Final, cast
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli.exits import OK, REFUSED
 from flowfabric.cli.output import print_note, print_result, printable
@@ -21,11 +20,10 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.release import source_digest_of
-from flowfabric.worker.runs.dry_run import Finding, ReadingEngine, dry_run
+from flowfabric.worker.runs.dry_run import Finding, dry_run, reading_from, unlogged_outcomes
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import Iterator
 
     from flowfabric.app import FlowFabric
     from flowfabric.contracts.reads import ExecutionSummary
@@ -71,7 +69,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
             other_kinds.update(
                 row.execution_kind for row in page.executions if row.execution_kind not in app.handlers
             )
-            with _quiet_handlers(), _reading_from(engine, app):
+            with redirect_stdout(sys.stderr), unlogged_outcomes(), reading_from(engine, app._engines):  # noqa: SLF001
                 findings = await asyncio.gather(*(check_one(engine, row) for row in rows))
             for row, finding in zip(rows, findings, strict=True):
                 if finding is None:
@@ -89,30 +87,3 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
         print_note(f"not checked: {count} of the handler {kind!r}, which this app does not have")
     print_note(f"{checked - unchecked} unfinished runs checked, {held_back} would be held back or go wrong")
     return REFUSED if held_back else OK
-
-
-@contextmanager
-def _reading_from(engine: AnyEngine, app: FlowFabric) -> Iterator[None]:
-    """Let handlers use their app, which is not started, for reads and for calls that are recorded."""
-    engines = app._engines  # noqa: SLF001
-    before, engines.simulated = engines.simulated, cast("AnyEngine", ReadingEngine(engine))
-    try:
-        yield
-    finally:
-        engines.simulated = before
-
-
-@contextmanager
-def _quiet_handlers() -> Iterator[None]:
-    """Redirect the handlers' output to standard error, and suppress the worker's log of outcomes."""
-
-    def is_not_from_runner(record: logging.LogRecord) -> bool:
-        return record.module not in ("invocation", "outcomes", "runner")
-
-    log = logging.getLogger("flowfabric.worker")
-    log.addFilter(is_not_from_runner)
-    try:
-        with redirect_stdout(sys.stderr):
-            yield
-    finally:
-        log.removeFilter(is_not_from_runner)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import time
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.journal.order import Event, Flag
@@ -169,8 +168,8 @@ class ExpectedEvents:
             is_needed = self._log.is_strict and not event.flags & Flag.OPTIONAL
             limits |= {State.SLEEP: OUTSIDE_S, State.LOCK: OUTSIDE_S if is_needed else LOCK_S}
         if self._missing is None or self._missing[0] is not event:
-            self._missing = event, time.monotonic()
-        waited_s = time.monotonic() - self._missing[1]
+            self._missing = event, self._log.monotonic()
+        waited_s = self._log.monotonic() - self._missing[1]
         in_calls = {call.task for call in self._calls.values()}
         if run.caller is not run.task:
             # The handler is sync, so the run's asyncio task only waits for the handler's thread.

@@ -92,7 +92,7 @@ async def run_step(
             call.ended_at(entry.recorded_at, is_wait=False)
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
-        call.arguments = call.arguments or function
+        call.arguments, call.function = call.arguments or function, function
         call.on_cancel = functools.partial(close_inner_waits, call, journal_key)
         await call.raise_stored_failure(function.func)
 

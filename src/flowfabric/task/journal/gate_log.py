@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import time
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from flowfabric.contracts.journal import FORMAT_5
@@ -124,6 +125,11 @@ class GateLog:
     def now_ms(self) -> int:
         """The latest reading of the store's clock."""
         return self._entries.now_ms
+
+    def monotonic(self) -> float:
+        """Return the seconds of a clock that stands still at the breakpoints of a dry run."""
+        observer = self._entries.leased.lease.observer
+        return time.monotonic() if observer is None else observer.elapsed_s
 
     def deadline(self, key: str) -> int | None:
         """Return a timer's recorded deadline, or None if it has none."""

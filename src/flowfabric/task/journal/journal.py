@@ -17,7 +17,7 @@ import hashlib
 import math
 import sys
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self
 
 from flowfabric import errors
@@ -508,6 +508,8 @@ class JournalCall(Call):
     """See ``Failure.ran``."""
     arguments: Any = None
     """The call's arguments as ``next_key`` was given them, if the call may fail."""
+    function: partial[Any] | None = None
+    """A step's function with its arguments, if the step has no result yet."""
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -536,6 +538,8 @@ class JournalCall(Call):
             journal.leased.lease.require_write()  # After its end, a cleanup is at another call's position.
         self._outer = outer.gated if isinstance(outer, JournalCall) and outer.log else None
         self._token = current_call.set(self)
+        if journal.leased.lease.observer is not None:
+            journal.leased.lease.observer.enter(self)
         if self.is_journalled:
             journal.run.enter_step(self.task)
         if self._outer is not None:
@@ -612,8 +616,10 @@ class JournalCall(Call):
         return self._journal.checks.is_misfit(*self.new, self.log.gate)
 
     def _move_position(self) -> None:
-        """Tell a rollback, and a corrected input's compensations, which entry the caller continues from."""
+        """Tell a rollback, a corrected input's compensations and a debugger where the caller continues."""
         journal = self._journal
+        if journal.leased.lease.observer is not None:
+            journal.leased.lease.observer.leave(self)
         if journal.compensations.inherited_work and not self.is_optional:
             journal.compensations.last_calls[self.branch.path] = self._journal_key
         if journal.compensations.replay is None:

@@ -37,7 +37,7 @@ from contextvars import Context
 from enum import Enum, StrEnum, auto
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 
 from flowfabric import errors
 from flowfabric.codec.errors import WITHHELD, may_quote_value
@@ -46,7 +46,7 @@ from flowfabric.contracts.leases import RenewLeaseArgs, ReportStopArgs
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.contracts.steps import RUNNING_STEPS_MAX, StepInProgress
-from flowfabric.reruns.calls import next_tick
+from flowfabric.reruns.calls import Call, next_tick
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, HeldBackInterrupt, LeaseLostInterrupt
 from flowfabric.task.leases.writes import WriteCount
 
@@ -113,6 +113,25 @@ _OPEN: Final = (Phase.HELD, Phase.RELEASING, Phase.FINISHING, Phase.HANDING_OVER
 _RANKS: Final = {None: -1} | {reason: rank for rank, reason in enumerate(Stop)}
 
 
+class Observer(Protocol):
+    """A debugger's view of a handler in a dry run."""
+
+    elapsed_s: float
+    """How long the handler has run, without its time at breakpoints."""
+
+    def begin(self, runtime: Any) -> None:
+        """Take note of the ``Runtime`` with which the handler is about to be called."""
+
+    def enter(self, call: Call) -> None:
+        """Take note of a call that the handler has made."""
+
+    def leave(self, call: Call) -> None:
+        """Take note of a call whose outcome is reaching the handler."""
+
+    async def end(self, value: Any, error: BaseException | None) -> None:
+        """Take note of the handler's result or exception, while its dependencies are still open."""
+
+
 class Lease:
     """A lease that this worker has claimed, and the state of the handler that runs under it.
 
@@ -152,6 +171,7 @@ class Lease:
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
         shields: the running shielded steps, or None before the first one.
+        observer: the debugger that follows the handler, if any.
     """
 
     phase = Phase.HELD
@@ -167,6 +187,7 @@ class Lease:
     pool_wait: PoolWait | None = None
     logs: LogBuffer | None = None
     shields: Shields | None = None
+    observer: Observer | None = None
     _reported_steps: tuple[Try, ...] = ()
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:

@@ -8,8 +8,10 @@ completes, so the step's function is never called.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.executions import (
@@ -49,9 +51,11 @@ from flowfabric.worker.runs.runner import Runner
 from flowfabric.worker.slots import Slots
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
+    from flowfabric.client.engines import Engines
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
     from flowfabric.handlers.carried import CarriedVariables
@@ -65,7 +69,7 @@ GRACE_S: Final = 1.0
 POLL_S: Final = 0.005
 _DISCARDED: Final = (Role.COMPENSATION, Role.ORDER, Role.DECODED, Role.STATE_COPY)
 """The entries whose writes seem to succeed, as long as recorded calls follow them."""
-_MASKED: Final = "the server has masked secrets in its {}; use a token with the role worker or operator"
+MASKED: Final = "the server has masked secrets in its {}; use a token with the role worker or operator"
 
 
 class Finding(NamedTuple):
@@ -101,6 +105,50 @@ async def dry_run(
     with reading_values():
         claim = await engine.execute(ReadNextClaimArgs(execution_id=execution_id), namespace=namespace)
     handler = handlers[claim.execution_kind]
+    if finding := version_misfit(handler, claim):
+        return finding
+    if claim.is_masked:
+        return Finding(MASKED.format("input, notes or tags"), held_back=False)
+    with reading_values():
+        journal = await engine.execute(
+            ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
+        )
+    if finding := input_misfit(handler, claim, journal):
+        return finding
+    if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
+        # There is nothing to compare with the handler's code, and calling a handler that has no steps would
+        # really do its work.
+        return None
+    if journal.is_masked:
+        return Finding(MASKED.format("journal"), held_back=False)
+
+    read_only, lease = ReadOnlyEngine(engine, journal), ExpiredLease(claim, time.monotonic())
+    async with dry_running(
+        read_only,
+        lease,
+        handlers,
+        namespace,
+        dependencies=dependencies,
+        carried=carried,
+        source_digest=source_digest,
+        strict=strict,
+    ) as running:
+        until = time.monotonic() + PATIENCE_S
+        while not running.done() and time.monotonic() < until:
+            await asyncio.wait([running], timeout=POLL_S)
+            if (run := read_only.stopped_in) is not None:
+                until = min(until, time.monotonic() + GRACE_S)
+                await run.settle()
+                if not (run.has_busy_steps() or busy_branch_names(run)):
+                    break
+        is_too_slow = not running.done() and read_only.stopped_in is None
+    if is_too_slow:
+        return Finding(f"its code outside of steps took more than {PATIENCE_S:g} s", held_back=False)
+    return read_only.finding
+
+
+def version_misfit(handler: Handler[..., Any], claim: ClaimedWork) -> Finding | None:
+    """Return the problem if a later version of the handler has begun the journal."""
     if claim.version > (handler.version or 1):
         return Finding(
             Rule.NAMES.cited(
@@ -109,12 +157,11 @@ async def dry_run(
             ),
             held_back=True,
         )
-    if claim.is_masked:
-        return Finding(_MASKED.format("input, notes or tags"), held_back=False)
-    with reading_values():
-        journal = await engine.execute(
-            ReadJournalArgs(execution_id=execution_id, with_order=True), namespace=namespace
-        )
+    return None
+
+
+def input_misfit(handler: Handler[..., Any], claim: ClaimedWork, journal: JournalPage) -> Finding | None:
+    """Return the problem if the handler does not accept the execution's input."""
     try:
         arguments_of(
             handler,
@@ -123,14 +170,22 @@ async def dry_run(
         )
     except Undecodable as error:
         return Finding(type_misfit(f"the input does not fit the handler's type: {error}"), held_back=True)
-    if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
-        # There is nothing to compare with the handler's code, and calling a handler that has no steps would
-        # really do its work.
-        return None
-    if journal.is_masked:
-        return Finding(_MASKED.format("journal"), held_back=False)
+    return None
 
-    read_only, lease = _ReadOnlyEngine(engine, journal), _ExpiredLease(claim, time.monotonic())
+
+@asynccontextmanager
+async def dry_running(
+    read_only: ReadOnlyEngine,
+    lease: ExpiredLease,
+    handlers: Mapping[str, Handler[..., Any]],
+    namespace: str,
+    *,
+    dependencies: Sequence[Dependency],
+    carried: CarriedVariables | None,
+    source_digest: str,
+    strict: bool,
+) -> AsyncIterator[asyncio.Task[object]]:
+    """Start a handler and yield its asyncio task. At the end of the block, it loses its lease."""
     runner = Runner(
         cast("AnyEngine", read_only),
         handlers,
@@ -147,26 +202,42 @@ async def dry_run(
     await runner.start()
     running = runner.run(lease, Slots(1, lambda: None).take())
     try:
-        until = time.monotonic() + PATIENCE_S
-        while not running.done() and time.monotonic() < until:
-            await asyncio.wait([running], timeout=POLL_S)
-            if (run := read_only.stopped_in) is not None:
-                until = min(until, time.monotonic() + GRACE_S)
-                await run.settle()
-                if not (run.has_busy_steps() or busy_branch_names(run)):
-                    break
-        is_too_slow = not running.done() and read_only.stopped_in is None
+        yield running
     finally:
         read_only.close()
         await asyncio.wait([running], timeout=GRACE_S)
         running.cancel()
         await runner.close()
-    if is_too_slow:
-        return Finding(f"its code outside of steps took more than {PATIENCE_S:g} s", held_back=False)
-    return read_only.finding
 
 
-class _ExpiredLease(Lease):
+@contextmanager
+def reading_from(engine: AnyEngine, engines: Engines) -> Iterator[None]:
+    """Let handlers use their app, which is not started, for reads and for calls that are recorded."""
+    before, engines.simulated = engines.simulated, cast("AnyEngine", ReadingEngine(engine))
+    try:
+        yield
+    finally:
+        engines.simulated = before
+
+
+@contextmanager
+def unlogged_outcomes() -> Iterator[None]:
+    """Suppress the worker's log of outcomes, none of which is stored."""
+
+    def is_not_from_runner(record: logging.LogRecord) -> bool:
+        return record.module not in ("invocation", "outcomes", "runner")
+
+    log = logging.getLogger("flowfabric.worker")
+    log.addFilter(is_not_from_runner)
+    try:
+        yield
+    finally:
+        log.removeFilter(is_not_from_runner)
+
+
+class ExpiredLease(Lease):
+    """A lease that must be renewed before each new call."""
+
     def may_have_expired(self) -> bool:
         return True
 
@@ -174,7 +245,7 @@ class _ExpiredLease(Lease):
         return reason  # It is only printed.
 
 
-class _ReadOnlyEngine:
+class ReadOnlyEngine:
     """A stand-in for the engine during a dry run, which serves reads and blocks writes.
 
     Attributes:
@@ -196,10 +267,9 @@ class _ReadOnlyEngine:
     async def execute(self, command: Command[Any], **options: Any) -> Any:
         match command:
             case ReadJournalArgs(with_order=True):  # A child's journal is read without its order.
-                self._has_begun = True
                 return self._journal
             case RenewLeaseArgs() if not self._has_begun:
-                pass
+                self._has_begun = True  # The runner confirms the lease once, before it calls the handler.
             case HoldBackExecutionArgs():
                 self.finding = Finding(command.reason, held_back=True)
             case FailExecutionArgs():
@@ -211,25 +281,21 @@ class _ReadOnlyEngine:
             case RecordStepArgs(role=role) if role in (Role.DRIFT, Role.CAUGHT_UP) or (
                 role in _DISCARDED and _has_records_ahead()
             ):
-                entry = JournalEntry(
-                    name=command.name,
-                    ordinal=command.ordinal,
-                    value=command.value,
-                    role=command.role,
-                    kind=JournalKind.STEP,
-                    recorded_at=0,
-                )
-                return StepRecorded(entry=entry)
+                return as_if_recorded(command)
             case _ if type(command).__name__.startswith(READS):
                 return await self._engine.execute(command, **options)
             case _:
-                if not self._is_closed and (branch := current_branch()) is not None:
-                    self.stopped_in = branch.run
-                    self._note_unchecked_steps()
-                    self._stopped.append(Join())
-                    await self._stopped[-1]
-                raise StaleLease("This is a dry run.")
+                await self._block()
         return None
+
+    async def _block(self) -> NoReturn:
+        """Keep the calling branch waiting until the dry run ends."""
+        if not self._is_closed and (branch := current_branch()) is not None:
+            self.stopped_in = branch.run
+            self._note_unchecked_steps()
+            self._stopped.append(Join())
+            await self._stopped[-1]
+        raise StaleLease("This is a dry run.")
 
     def _note_unchecked_steps(self) -> None:
         """Say so if the dry run stops before recorded steps, at a call that is allowed to precede them."""
@@ -262,6 +328,19 @@ class ReadingEngine:
         if not type(command).__name__.startswith(READS):
             raise RuntimeError("a check writes nothing to the store")
         return await self._engine.execute(command, **options)
+
+
+def as_if_recorded(command: RecordStepArgs) -> StepRecorded:
+    """Return the reply to a write that is discarded."""
+    entry = JournalEntry(
+        name=command.name,
+        ordinal=command.ordinal,
+        value=command.value,
+        role=command.role,
+        kind=JournalKind.STEP,
+        recorded_at=0,
+    )
+    return StepRecorded(entry=entry)
 
 
 def _current_journal() -> Journal | None:

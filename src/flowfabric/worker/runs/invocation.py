@@ -219,6 +219,8 @@ class Invocation:
         handler, claim, is_new = self.handler, self.leased.lease.claim, not self._entries
         task = self._new_task(run)
         self.runtime = runtime = runtime_of(task)
+        if (observer := self.leased.lease.observer) is not None:
+            observer.begin(runtime)
         try:
             arguments = await self._bind(task, arguments, named, is_new=is_new)
             if claim.rollback is not None:
@@ -233,7 +235,11 @@ class Invocation:
                 value = await self._invoke(arguments, named)
             if runtime.next_round is not None and value is not runtime.next_round:
                 raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
+            if observer is not None:
+                await observer.end(value, None)
         except BaseException as error:
+            if observer is not None:
+                await observer.end(None, error)
             self._warn_of_skipped_clause(run, error)
             await self._end_steps(runtime, error)
             raise

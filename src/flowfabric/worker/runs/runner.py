@@ -298,7 +298,7 @@ class Runner:
         if claim.input_name or claim.input_binding != handler.parameters.binding:
             lease.claim = claim = with_current_binding(handler, claim)
         needs_lock = claim.lock is None and (handler.lock is not None or claim.journal_lock is not None)
-        needs_keys = needs_lock or claim.stale_quota_key is not None
+        needs_keys = (needs_lock or claim.stale_quota_key is not None) and lease.observer is None
         if needs_keys and (outcome := await settle_keys(handler, leased)) is not None:
             return outcome
         if self._hooks is not None:

@@ -1,0 +1,41 @@
+"""Real runs as tests."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from flowfabric import sync
+from flowfabric.worker.debugging.following import following, latest_attempt
+from flowfabric.worker.debugging.recordings import RecordingError, load_recording
+from flowfabric.worker.runs.dry_run import PATIENCE_S
+from flowfabric.worker.runs.failures import describe
+
+if TYPE_CHECKING:
+    import os
+
+    from flowfabric.app import FlowFabric
+
+
+async def check_recording(ff: FlowFabric | sync.FlowFabric, path: str | os.PathLike[str]) -> None:
+    """Check that an app's code fits a run that ``flowfabric debug --save`` has recorded.
+
+    No step starts and no store is opened, but code between steps runs, with the handler's dependencies.
+    The app cannot be used for anything else until this returns.
+
+    Raises:
+        AssertionError: the code does not fit the run, or the recording cannot be checked.
+    """
+    app = sync.async_app_of(ff) if isinstance(ff, sync.FlowFabric) else ff
+    try:
+        attempt = await latest_attempt(load_recording(Path(path)), app._codecs)  # noqa: SLF001
+    except RecordingError as error:
+        raise AssertionError(str(error)) from None
+    async with following(app, attempt, patience_s=PATIENCE_S) as stop:
+        if stop.finding is not None:
+            verdict = "does not fit the code" if stop.finding.held_back else "cannot be checked"
+            raise AssertionError(f"{path} {verdict}: {stop.finding.reason}") from stop.error
+        if stop.error is not None and stop.is_new_error:
+            raise AssertionError(
+                f"{path} cannot be checked: unlike in the run, the handler raises {describe(stop.error)}"
+            ) from stop.error

@@ -1,0 +1,125 @@
+"""The recorded outcomes of calls and compensations, as text for people."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from flowfabric.codec import Undecodable
+from flowfabric.contracts.children import ChildGroupEntry
+from flowfabric.contracts.states import state_word
+from flowfabric.core.journal.roles import JournalKey, Role, key_of_label, role_of, unescape
+from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
+from flowfabric.task.journal.step_values import step_value
+from flowfabric.task.stored_errors.exceptions import summary
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.contracts.runs import RunView
+    from flowfabric.reruns.calls import Call
+    from flowfabric.worker.debugging.recordings import Recording
+
+_LAST_DATE_MS: Final = 253_402_300_799_000
+
+
+class CallOutcome(NamedTuple):
+    """A call's name, and a description of how it ended."""
+
+    name: str
+    outcome: str
+
+
+class Outcomes:
+    """The descriptions of a decoded recording's calls."""
+
+    def __init__(self, recording: Recording) -> None:
+        self._recording = recording
+        self._entries = {(one.name, one.ordinal): one for one in recording.journal.entries}
+        self._groups = {(one.parent_id, one.group): one for one in recording.groups}
+
+    def name_of(self, key: JournalKey) -> str:
+        """Return a call's name with its branch and, from the second use on, its number."""
+        entry = self._entries.get(key)
+        name = unescape(entry.full_name if entry and entry.full_name else key[0])
+        return f"{name} #{key[1] + 1}" if key[1] else name
+
+    def of_call(self, call: Call) -> CallOutcome:
+        """Describe a journalled call that has ended."""
+        key = key_of(call)
+        if call.error is not None:
+            outcome = "was cancelled" if call.is_cancelled else f"raised {summary(call.error)}"
+        else:
+            outcome = self._recorded(key) or "returned"
+        return CallOutcome(self.name_of(key), outcome + self._failed_tries(key))
+
+    def of_open_call(self, call: Call) -> CallOutcome:
+        """Describe what the journal has of a call that has not ended."""
+        key = key_of(call)
+        return CallOutcome(self.name_of(key), (self._recorded(key) + self._failed_tries(key)).strip())
+
+    def _recorded(self, key: JournalKey) -> str:
+        """Describe a call's entry, or return an empty string if it has none."""
+        while (key[0], key[1] + WAIT_ORDINAL_STRIDE) in self._entries:
+            key = key[0], key[1] + WAIT_ORDINAL_STRIDE
+        if (entry := self._entries.get(key)) is None:
+            return ""
+        match role_of(entry):
+            case Role.SLEEP:
+                until = datetime.fromtimestamp(min(entry.wake_at or 0, _LAST_DATE_MS) / 1_000, UTC)
+                return f"sleeps until {until:%Y-%m-%d %H:%M:%S} UTC"
+            case Role.WAIT:
+                payloads = (payload_text(one.payload, one.payload_encoding) for one in entry.signals)
+                return "timed out" if entry.timed_out else f"received {', '.join(payloads)}"
+            case Role.CHILDREN:
+                return self._children(entry)
+            case Role.STEP | Role.WINNERS:
+                return f"returned {_value_text(entry)}"
+            case _:  # These have the engine's own values, such as a waitpoint's token.
+                return "recorded"
+
+    def compensations(self) -> list[CallOutcome]:
+        """Describe the compensations of a rollback or of ``on_end``, the last registered first."""
+        rollback, described = self._recording.run.rollback, []
+        for key, entry in reversed(self._entries.items()):
+            if role_of(entry) is Role.COMPENSATION and (rollback or entry.is_on_end):
+                undo = attachment_key(key, Role.UNDO, rollback.earlier_ends if rollback else 0)
+                outcome = "done" if undo in self._entries else "not done"
+                described.append(CallOutcome(self.name_of(key), outcome + self._failed_tries(undo)))
+        return described
+
+    def _failed_tries(self, key: JournalKey) -> str:
+        error, ordinal = "", 0
+        while (entry := self._entries.get(attachment_key(key, Role.TRY, ordinal))) and entry.failed_try:
+            error, ordinal = entry.failed_try.error, ordinal + 1
+        return error and f" (last failed try: {error})"
+
+    def _children(self, entry: JournalEntry) -> str:
+        group = ChildGroupEntry.read(entry.value)
+        recorded = self._groups.get((group.parent_id, group.group)) if group else None
+        return ", ".join(map(_child_text, recorded.children)) if recorded else "submitted"
+
+
+def key_of(call: Call) -> JournalKey:
+    """Return a call's journal key, or the kind of a call without one."""
+    return key_of_label(call.key) or (call.key, 0)
+
+
+def payload_text(data: bytes | None, encoding: str | None) -> str:
+    """Return a stored input, result or signal as text."""
+    return "null" if data is None else without_marks(data, encoding).decode(errors="backslashreplace")
+
+
+def _child_text(child: RunView) -> str:
+    ending = state_word(child.public_state)
+    if child.result is not None:
+        ending = f"returned {payload_text(child.result, child.result_encoding)}"
+    return f"{ending} ({child.execution_id})"
+
+
+def _value_text(entry: JournalEntry) -> str:
+    try:
+        return repr(step_value(entry, Any))
+    except Undecodable:
+        return f"{len(entry.value or b''):,} bytes"
