@@ -16,7 +16,7 @@ common tasks:
   get an alert for a failure  flowfabric kinds --help"""
 
 COMMAND_GROUPS: Final = {
-    "develop": "init dev check openapi completion",
+    "develop": "init dev check debug openapi completion",
     "start work": "worker submit flow schedule",
     "inspect a run": "show explain steps logs tail note",
     "search and report": "list kinds cost export events log",
