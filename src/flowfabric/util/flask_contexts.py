@@ -32,7 +32,8 @@ def step_in_app_context(function: partial[Any], *, in_thread: bool) -> partial[A
     if (app := flask_app.get()) is None:
         return function
     if function.func is asyncio.to_thread and function.args:
-        return partial(asyncio.to_thread, _call, app, partial(*function.args, **function.keywords))
+        inner = partial(function.args[0], *function.args[1:], **function.keywords)
+        return partial(asyncio.to_thread, _call, app, inner)
     if in_thread and not inspect.iscoroutinefunction(function):
         return partial(_call, app, function)
     return partial(_call_and_await, app, function)
