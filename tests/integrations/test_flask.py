@@ -71,6 +71,7 @@ CALLS = {
     "map": (3, lambda task, s: task.map(s.use, [1, 2, 3])),
     "async map": (3, lambda task, s: task.map(s.use_async, [1, 2, 3])),
     "step": (1, lambda task, s: task.step("use", s.use)),
+    "returned coroutine": (1, lambda task, s: task.step("use", lambda: s.use_async(1))),
     "timeout": (1, lambda task, s: task.with_options(timeout=60).step("use", s.use)),
     "to_thread": (1, lambda task, s: task.step("use", asyncio.to_thread, s.use, item=1)),
     "compensation": (1, lambda task, s: task.on_end("use", s.use)),

@@ -35,7 +35,7 @@ def step_in_app_context(function: partial[Any], *, in_thread: bool) -> partial[A
         inner = partial(function.args[0], *function.args[1:], **function.keywords)
         return partial(asyncio.to_thread, _call, app, inner)
     if in_thread and not inspect.iscoroutinefunction(function):
-        return partial(_call, app, function)
+        return partial(_call_step, app, function)
     return partial(_call_and_await, app, function)
 
 
@@ -48,6 +48,12 @@ def branch_in_app_context(function: Callable[[], Any]) -> Callable[[], Any]:
 def _call(app: Flask, function: Callable[[], Any]) -> Any:
     with app.app_context():
         return function()
+
+
+def _call_step(app: Flask, function: Callable[[], Any]) -> Any:
+    value = _call(app, function)
+    # A lambda or a decorator may return a coroutine, which runs after the thread has closed its context.
+    return _call_and_await(app, lambda: value) if inspect.isawaitable(value) else value
 
 
 async def _call_and_await(app: Flask, function: Callable[[], Any]) -> Any:
