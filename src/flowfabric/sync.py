@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import signal
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, Unpack, overload
 
@@ -478,10 +478,18 @@ class FlowFabric(HandlerRegistry):
 
         async def create() -> Worker:
             worker = self._app.worker(**options)
-            worker._call_blocking = self._portal.call  # noqa: SLF001 - not an option for users
+            worker._sync_block = self._running(worker)  # noqa: SLF001 - not an option for users
             return worker
 
         return self._portal.call(create)
+
+    @contextmanager
+    def _running(self, worker: Worker) -> Iterator[None]:
+        """Run a worker in the background, with the duties that a start on first use leaves out."""
+        with self, ExitStack() as stack:
+            self._portal.call(worker.__aenter__)
+            stack.push(lambda kind, *_: self._portal.call(lambda: worker.__aexit__(kind)))
+            yield
 
     @contextmanager
     def _stopped_by_signals(self, worker: Worker) -> Iterator[None]:

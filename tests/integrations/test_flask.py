@@ -138,6 +138,17 @@ def test_a_simulation_may_follow_a_first_use(ff, app):
     assert [run.execution_id for run in ff.runs()] == [real.execution_id]
 
 
+@pytest.mark.realtime
+def test_a_worker_block_ends_delays_in_an_app_that_starts_on_first_use(ff, app):
+    @ff.handler
+    def work(task: SyncTask) -> str:
+        task.sleep(0.5)
+        return current_app.name
+
+    with ff.worker():
+        assert ff.submit(work).result(5) == "shop"
+
+
 def test_a_retry_does_not_commit_the_rows_of_the_failed_try(ff, app):
     failures = [ConnectionError()]
 

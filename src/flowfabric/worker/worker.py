@@ -53,7 +53,9 @@ from flowfabric.worker.stopped import report_when_stopped
 from flowfabric.worker.watchdog import OpenEngine, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
+    from contextlib import AbstractContextManager
+    from types import TracebackType
     from typing import Any
 
     from flowfabric.client.declared_settings import Declaration
@@ -254,18 +256,20 @@ class Worker:
         """Which of ``max_runs`` and ``max_memory_bytes`` has stopped the worker, in words, or None."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the worker runs in, once started."""
-        self._call_blocking: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any] | None = None
-        """For a sync app's worker, the function that runs a coroutine in the app's event loop."""
+        self._sync_block: AbstractContextManager[None] | None = None
+        """For a sync app's worker, the block that runs it in the app's event loop."""
 
     def __enter__(self) -> Self:
-        if self._call_blocking is None:
+        if self._sync_block is None:
             raise TypeError("This worker belongs to an async app. Use `async with`, or flowfabric.sync.")
-        self._call_blocking(self.__aenter__)
+        self._sync_block.__enter__()
         return self
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        assert self._call_blocking is not None
-        self._call_blocking(lambda: self.__aexit__(error_type))
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._sync_block is not None
+        self._sync_block.__exit__(kind, error, trace)
 
     async def __aenter__(self) -> Self:
         # Publish the handler declarations before the `async with` block starts. If the block submits an
