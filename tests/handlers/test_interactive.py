@@ -66,6 +66,14 @@ async def test_a_running_worker_takes_the_new_code_version_lane_and_declaration(
         await until(is_published)
 
 
+async def test_a_running_worker_serves_the_lane_of_a_new_handler_only_if_it_was_typed(ff, define):
+    async with ff, ff.worker() as worker:
+        ff.handler(name="imported", lane="program")(lambda: 1)
+        define("return 2", "lane='other'")
+        assert await (await ff.submit("job")).result(5) == 2
+        assert worker.options.lanes == ("default", "other")
+
+
 async def test_a_worker_that_was_given_lanes_keeps_them(ff, define):
     define()
     async with ff, ff.worker(lanes=["default"]) as worker:

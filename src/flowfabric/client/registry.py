@@ -240,7 +240,8 @@ class HandlerRegistry(Registering, Carrier):
             if not kind:
                 raise ValueError(f"{target!r} has no name; give it one with name=")
             require(kind, Name, "name", f"1 to {NAME_CHARS_MAX} characters without control characters")
-            if kind in self.handlers and not is_interactive(target):
+            was_typed = is_interactive(target)
+            if kind in self.handlers and not was_typed:
                 raise ValueError(f"there is already a handler named {kind!r}")
             handler: Handler[..., Any] = Handler(
                 target,
@@ -261,6 +262,7 @@ class HandlerRegistry(Registering, Carrier):
                 places=places or 1,
                 overlap=overlap,
             )
+            handler.is_interactive = was_typed
             if kind in self.handlers:
                 handler.revision = os.urandom(8).hex()
             self.handlers[kind] = handler

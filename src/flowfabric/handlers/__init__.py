@@ -110,6 +110,9 @@ class Handler(Generic[P, R]):
             decoded.
     """
 
+    is_interactive = False
+    """Whether this handler was typed into a notebook or at a prompt."""
+
     def __init__(
         self,
         function: Callable[P, Any],

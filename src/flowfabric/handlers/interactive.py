@@ -31,6 +31,6 @@ def is_interactive(function: Callable[..., Any]) -> bool:
 def _was_typed(filename: str) -> bool:
     if _PROMPT_FILE.fullmatch(filename):
         return hasattr(sys, "ps1")  # A program that is piped into Python is `<stdin>` too, but has no prompt.
-    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
     # A kernel names its cells like ordinary files, and only its compiler lists them.
-    return shell is not None and filename in getattr(shell.compile, "_filename_map", ())
+    return filename in getattr(getattr(shell, "compile", None), "_filename_map", ())

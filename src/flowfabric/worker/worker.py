@@ -159,7 +159,7 @@ class Worker:
         store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
         log_policy: the rules for stored log records, if the app has its own.
         strict: whether a run is held back if its handler breaks the contract.
-        follows_lanes: whether to serve the lane of a handler that an interactive session replaces, too.
+        follows_lanes: whether to serve the lane of a handler that an interactive session defines, too.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -674,17 +674,18 @@ class Worker:
         before, self._served = self._served, dict(self._handlers)
         self._kinds = frozenset(self._served)
         replaced = {
-            kind: handler.lane
+            kind
             for kind, handler in self._served.items()
             if handler.revision and handler is not before.get(kind)
         }
         if replaced:
             self._release, source_digest = self._digests()
             self._runner.change_code(self._release, source_digest)
-            if self._follows_lanes:
-                # The earlier lanes stay, because unfinished runs may be in them.
-                lanes = tuple(sorted({*self.options.lanes, *replaced.values()}))
-                self.options = msgspec.structs.replace(self.options, lanes=lanes)
+        if self._follows_lanes:
+            typed = (handler.lane for handler in self._served.values() if handler.is_interactive)
+            # The earlier lanes stay, because unfinished runs may be in them.
+            lanes = tuple(sorted({*self.options.lanes, *typed}))
+            self.options = msgspec.structs.replace(self.options, lanes=lanes)
         self._claim_args = self._make_claim_args()
         self._registration.change(self._make_registration(), replaced)
 
