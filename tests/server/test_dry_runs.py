@@ -7,6 +7,7 @@ import pytest
 from flowfabric import FlowFabric, Task
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
+from flowfabric.worker.debugging.recordings import RecordingError, read_recording
 from flowfabric.worker.runs.dry_run import dry_run
 from tests.support.planted_secrets import PASSWORD, TOKEN
 
@@ -35,10 +36,12 @@ async def begin(app, sim, value):
     return run
 
 
-async def check(app, sim, run, role):
+async def check(app, sim, run, role, *, records=False):
     options = ServerOptions(tokens=[entry_for("secret", "somebody", (role,), None)])
     transport = httpx.ASGITransport(make_app(Service(sim.engine, options)))
     async with HttpEngine("http://localhost", token="secret", transport=transport) as engine:
+        if records:
+            return await read_recording(engine, "default", run.execution_id, None)
         return await dry_run(engine, app.handlers, "default", run.execution_id)
 
 
@@ -58,6 +61,9 @@ async def test_a_run_with_masked_data_is_not_checked(ff, sim, *, value, step, re
     assert not finding.held_back
     assert f"masked secrets in its {part}" in finding.reason
     assert await check(ff, sim, run, Role.OPERATOR) is None
+    with pytest.raises(RecordingError, match="masked secrets"):
+        await check(ff, sim, run, Role.READ, records=True)
+    assert (await check(ff, sim, run, Role.WORKER, records=True)).journal.entries
 
 
 async def test_a_run_whose_own_data_has_asterisks_is_checked(ff, sim):

@@ -16,6 +16,7 @@ from tests.project.tree import ROOT
 from tests.support.polling import block_until
 
 PATIENCE_S = 60
+DEBUG_ALL = Path(__file__).with_name("debug_all.py")
 FOREIGN = re.compile(r"(FF|AWS|OPENAI|CHAT)_.*|.*_proxy", re.IGNORECASE)
 
 
@@ -54,6 +55,9 @@ class Terminal:
 
     def run(self, part, *arguments, exit_code=0):
         return self.finish(self.start(part, *arguments), exit_code)
+
+    def debug_all(self, app):
+        self.finish(self.spawn(f"exec python '{DEBUG_ALL}' {app}"))
 
     def export(self, part):
         command = ["bash", "-c", f"{self.command(part)} && env -0"]

@@ -116,3 +116,4 @@ def test_an_approval_outlasts_the_server_and_the_re_run_repeats_no_request(termi
     assert "Unplug the lamp." in "".join(tokens(browser, say(browser, "the manual, please")))
     assert browser.get("/chats/ada").json()["bytes"] > 2**20
     assert len(model.requests[-1]) == 1_000
+    terminal.debug_all("demo:ff")

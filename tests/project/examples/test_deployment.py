@@ -99,6 +99,7 @@ def test_a_worker_finishes_its_run_after_sigterm_and_claims_no_other(terminal, w
         pipe.write("one line\n")
     terminal.finish(worker, exit_code=0)
     assert "completed" in terminal.run("show --key slow")
+    terminal.debug_all("app:ff")
     assert get(terminal, SERVER, "/readyz").status_code == 200
     assert scrape(terminal, SERVER_METRICS, "ff_queue_depth") == [1]
     eventually(lambda: scrape(terminal, SERVER_METRICS, "ff_workers", state="live") == [0])

@@ -89,3 +89,7 @@ def test_a_worker_fulfils_an_order_and_only_a_superuser_sees_its_run():
         assert browser.get("/flows/", follow_redirects=True).url.path == "/flows/ui/"
         assert "fulfil" in browser.get("/flows/ui/executions").text
         assert "fulfil" in python("manage.py", "flowfabric", "show", "--key", "order-1")
+        run = re.search(r"\{fp:\d+\}:[\w-]+", python("manage.py", "flowfabric", "show", "--key", "order-1"))[
+            0
+        ]
+        assert "The code fits the journal" in python("manage.py", "flowfabric", "debug", run)

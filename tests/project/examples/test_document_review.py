@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from examples.document_review import analysis
+from tests.project.examples.terminal import DEBUG_ALL
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -28,10 +29,10 @@ The worker claims a lease and the worker keeps the lease alive. Short one.
 @pytest.mark.subprocess
 @pytest.mark.realtime
 @pytest.mark.slow
-def test_the_demo_reviews_the_repository_and_everything_holds() -> None:
-    environment = {**os.environ, "PYTHONPATH": str(ROOT / "src")}
+def test_the_demo_reviews_the_repository_and_everything_holds(tmp_path) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT / "src"), "TMPDIR": str(tmp_path)}
     done = subprocess.run(
-        [sys.executable, "examples/document_review/demo.py"],
+        [sys.executable, "examples/document_review/demo.py", "--keep"],
         cwd=ROOT,
         env=environment,
         capture_output=True,
@@ -43,6 +44,15 @@ def test_the_demo_reviews_the_repository_and_everything_holds() -> None:
     assert done.stdout.count("\n  ok") == 9
     assert "FAILED" not in done.stdout
     assert "KILLED worker" in done.stdout
+
+    [folder] = tmp_path.glob("flowfabric-review-*")
+    environment |= {
+        "FF_URL": f"sqlite:///{folder}/review.db",
+        "FF_NAMESPACE": "demo",
+        "REVIEW_FOLDER": str(folder),
+    }
+    debugging = [sys.executable, DEBUG_ALL, "examples.document_review.app:ff"]
+    subprocess.run(debugging, cwd=ROOT, env=environment, timeout=100, check=True)
 
 
 def test_a_text_is_cut_at_its_headings() -> None:

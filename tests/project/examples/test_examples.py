@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from flowfabric.util.warning_codes import Code
+from tests.project.examples.terminal import DEBUG_ALL
 from tests.project.tree import ROOT
 from tests.support import postgres, valkey
 from tests.support.ports import free_port
@@ -85,14 +86,14 @@ def start(tmp_path):
     """Starts an example in an empty folder, and ends whatever it leaves running."""
     started = []
 
-    def start(program, store, **variables):
+    def start(program, store, *arguments, **variables):
         own = {name: value for name, value in os.environ.items() if not name.startswith("FF_")}
         own["PATH"] += (
             f"{os.pathsep}{files('playwright') / 'driver'}"  # has a Node.js, if the machine has none
         )
         started.append(
             subprocess.Popen(
-                [sys.executable, "-u", EXAMPLES / program],
+                [sys.executable, "-u", EXAMPLES / program, *arguments],
                 cwd=tmp_path,
                 env={**own, "FF_URL": URLS[store](tmp_path), **variables},
                 stdout=subprocess.PIPE,
@@ -108,6 +109,12 @@ def start(tmp_path):
             os.killpg(process.pid, signal.SIGKILL)
 
 
+def debug_all(start, program, store):
+    path = EXAMPLES / program
+    folders = os.pathsep.join([str(path.parent), str(ROOT / "src")])
+    assert start(DEBUG_ALL, store, f"{path.stem}:ff", PYTHONPATH=folders).wait(100) == 0
+
+
 @pytest.mark.subprocess
 @pytest.mark.parametrize(("program", "store"), sorted(CASES))
 def test_an_example_prints_its_expected_output(program, store, start, capfd):
@@ -117,6 +124,8 @@ def test_an_example_prints_its_expected_output(program, store, start, capfd):
     logged = capfd.readouterr().err
     assert {code for code in Code if f"[{code}]" in logged} <= {Code.STORAGE_UNSAFE}, logged
     assert process.returncode == 0
+    if program != "nightly_report.py":  # A simulation leaves no store.
+        debug_all(start, program, store)
 
 
 @pytest.mark.subprocess
@@ -131,6 +140,7 @@ def test_the_import_streams_its_progress_to_the_end(store, start):
         events = browser.get(f"/imports/{browser.post('/imports?rows=1500').json()}/events").text
     assert '"progress_pct":100,"progress_message":"1500 of 1500 rows"' in events
     assert "event: ended" in events
+    debug_all(start, "progress/demo.py", store)
 
 
 @pytest.mark.subprocess

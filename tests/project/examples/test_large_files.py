@@ -85,6 +85,7 @@ def test_the_pipeline_continues_after_a_killed_worker_and_stores_no_plain_text(t
     assert (folder / "small.statement.csv").read_text() == "1,ada@example.com,5,5\n"
     assert terminal.output(second).count("Cleaning") == 2  # January's run was found, not repeated.
     terminal.kill(second)
+    terminal.debug_all("pipeline:ff")
     terminal.run("sweep-blobs")
 
     download = "import s3fs; s3fs.S3FileSystem().get('payments', 'bucket', recursive=True)"

@@ -15,9 +15,12 @@ from flowfabric.contracts.signals import ObserveSignalsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.journal.order import decode_splice
 from flowfabric.core.journal.roles import Role, owner_of, role_of, unescape
+from flowfabric.core.payloads.coded_payloads import MARKER, coded_header
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
+from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.outages import FaultLog
+from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.matching.leftovers.log import LeftoverLog
 
 if TYPE_CHECKING:
@@ -74,6 +77,11 @@ class LatestAttempt:
             lease_expires_at=self._now_ms + claim.lease_ttl_ms,
         )
 
+    def is_decoded(self) -> bool:
+        """Return whether the codecs could decode all values."""
+        has_coded_entry = any(MARKER in (one.value or b"")[:32] for one in self.recording.journal.entries)
+        return not (has_coded_entry or any(coded_header(*one) for one in payloads_in(self.recording)))
+
     def has_written(self, entry: JournalEntry) -> bool:
         """Return whether an entry is from this attempt, as far as its time tells."""
         return entry.recorded_at > self._began_after or entry.recorded_at == self._ended_at
@@ -87,7 +95,7 @@ class LatestAttempt:
         page, leftovers = self.recording.journal, LeftoverLog()
         if not (self.has_raised or self.was_stopped):
             return page
-        ends = set()
+        ends, keys = set(), {(one.name, one.ordinal) for one in page.entries}
         for entry in sorted(
             (one for one in page.entries if one.role == Role.LEFTOVERS), key=lambda one: one.ordinal
         ):
@@ -107,7 +115,7 @@ class LatestAttempt:
             if role is Role.ORDER:
                 return self.has_written(entry) and entry.ordinal > last_edits.get(entry.name, -1)
             if role is Role.RETRY and owner and self.has_failed_in(*owner):
-                return False
+                return attachment_key(owner, Role.DEADLINE, entry.ordinal) in keys  # That is a wait.
             return role in _RETRY_MARKERS and self.has_written(entry)
 
         return replace(page, entries=tuple(one for one in page.entries if not is_for_retry(one)))

@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol, cast
 
-import msgspec
-
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.children import CancelChildrenArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
 from flowfabric.contracts.journal import RecordStepArgs
+from flowfabric.contracts.leases import RenewLeaseArgs
 from flowfabric.contracts.notes import WriteNotesArgs
+from flowfabric.contracts.questions import RequestApprovalArgs
 from flowfabric.contracts.replies import WriteReplyArgs
+from flowfabric.contracts.spending import ReserveUsageArgs, SettleUsageArgs
 from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.roles import Role, role_of
-from flowfabric.core.payloads.coded_payloads import MARKER
 from flowfabric.errors import JournalMismatch
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import current_call
@@ -186,7 +186,7 @@ def _stop_before_call(app: App, attempt: LatestAttempt) -> Stop | None:
 
 def _unless_undecoded(stop: Stop, attempt: LatestAttempt) -> Stop:
     """Do not blame the code for a misfit while a key or a blob is missing."""
-    if stop.finding and stop.finding.held_back and MARKER in msgspec.msgpack.encode(attempt.recording):
+    if stop.finding and stop.finding.held_back and not attempt.is_decoded():
         stop.finding = _UNDECODED
     return stop
 
@@ -208,6 +208,7 @@ class _Follower(ReadOnlyEngine):
         self._attempt, self._on_call, self._outcomes = attempt, on_call, Outcomes(attempt.recording)
         self._open: dict[JournalCall, None] = {}
         self._blocked: list[object] = []
+        self._approvals: set[object] = set()
         self._unreached: list[str] = []
 
     # The engine
@@ -224,8 +225,12 @@ class _Follower(ReadOnlyEngine):
                     return as_if_recorded(command)
                 case WriteNotesArgs() | WriteReplyArgs() | WriteTagsArgs() if has_ended:
                     return None
-                case CancelChildrenArgs():
+                case CancelChildrenArgs() | SettleUsageArgs():
                     return None
+                case RequestApprovalArgs():
+                    self._approvals.add(current_call.get())
+                case ReserveUsageArgs() | RenewLeaseArgs() if self._is_entering_paid_block():
+                    self._obstacle = "a task.reserve block without steps would make its paid call again"
                 case SuspendBranchesArgs(keep_lease=True):
                     return BranchesAnswered()
                 case FixParentResultsArgs():
@@ -235,6 +240,15 @@ class _Follower(ReadOnlyEngine):
         except NotRecorded as error:
             self._obstacle = str(error)
         return await self._block()
+
+    def _is_entering_paid_block(self) -> bool:
+        """Return whether a recorded ``task.reserve`` is the caller. Only it renews a lease between calls."""
+        if self._runtime is None:
+            return False
+        call = current_call.get()
+        return call is None or (
+            isinstance(call, JournalCall) and key_of(call) in self._runtime.journal.recorded
+        )
 
     async def _block(self) -> NoReturn:
         self._blocked.append(call := current_call.get())
@@ -346,7 +360,7 @@ class _Follower(ReadOnlyEngine):
         """Return the most telling of the calls that have not returned."""
         if self._runtime is None:
             return Stop("interrupted")
-        waits = {wait.call for wait in self._runtime.waits.pending()}
+        waits = {wait.call for wait in self._runtime.waits.pending()} | self._approvals
         calls = sorted(
             (call for call in self._open if call.is_journalled),
             key=lambda call: (not self._has_failed(call), call not in self._blocked, call not in waits),
