@@ -9,6 +9,7 @@ import asyncio
 import math
 import time
 from contextlib import asynccontextmanager
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol, cast
@@ -112,6 +113,7 @@ class Stop:
     calls: Sequence[CallOutcome] = ()
     function: partial[Any] | None = None
     stack: TracebackType | None = None
+    context: Context | None = None
     finding: Finding | None = None
     is_new_error: bool = False
 
@@ -206,7 +208,7 @@ class _Follower(ReadOnlyEngine):
     def __init__(self, attempt: LatestAttempt, on_call: Callable[[CallOutcome], None]) -> None:
         super().__init__(cast("AnyEngine", attempt), attempt.journal)
         self._attempt, self._on_call, self._outcomes = attempt, on_call, Outcomes(attempt.recording)
-        self._open: dict[JournalCall, None] = {}
+        self._open: dict[JournalCall, Context] = {}
         self._blocked: list[object] = []
         self._approvals: set[object] = set()
         self._unreached: list[str] = []
@@ -263,7 +265,7 @@ class _Follower(ReadOnlyEngine):
         self._runtime = runtime
 
     def enter(self, call: Call) -> None:
-        self._open[cast("JournalCall", call)] = None
+        self._open[cast("JournalCall", call)] = copy_context()
 
     def leave(self, call: Call) -> None:
         self._open.pop(cast("JournalCall", call), None)
@@ -284,7 +286,7 @@ class _Follower(ReadOnlyEngine):
         ):
             self._ending = Stop("interrupted", stack=stack_of_error(error))
         else:
-            self._ending = Stop("raised", error=error, stack=stack_of_error(error))
+            self._ending = Stop("raised", error=error, stack=stack_of_error(error), context=copy_context())
             self._stopped.append(Join())
             await self._stopped[-1]
 
@@ -374,6 +376,7 @@ class _Follower(ReadOnlyEngine):
             calls=[outcomes.of_open_call(call) for call in calls],
             function=first.function,
             stack=stack_of(first.branch),
+            context=self._open[first],
         )
 
     def _has_failed(self, call: Call) -> bool:
