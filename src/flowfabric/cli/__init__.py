@@ -46,13 +46,16 @@ def main(argv: Sequence[str] | None = None, *, project: Project | None = None) -
         with applied_project(arguments, project), applied_settings(arguments):
             with loading():
                 # A restart repeats all imports, so this comes before those of the engine and the worker.
-                if arguments.verb == "worker" and arguments.owns_process:
+                if arguments.verb in ("worker", "debug") and arguments.owns_process:
                     from flowfabric.cli.hash_seed import HashSeedAdoption
 
                     arguments.seed_adoption = HashSeedAdoption(arguments.verb, arguments.settings.file)
-                    if project is None:
+                    is_debug = arguments.verb == "debug"  # It creates no store, so it offers no seed.
+                    if project is None and not (is_debug and arguments.recording):
                         arguments.seed_adoption.before_import(
-                            arguments.url, arguments.namespace, is_default=not arguments.settings.value("url")
+                            arguments.url,
+                            arguments.namespace,
+                            is_default=is_debug or not arguments.settings.value("url"),
                         )
                 from flowfabric.cli.ignored_options import check_ignored_options
                 from flowfabric.cli.session import run

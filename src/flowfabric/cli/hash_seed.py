@@ -4,7 +4,7 @@ Python reads the variable only when it starts, so the worker restarts. The app d
 but importing it may be slow and have side effects. So a worker first takes the seed of the store that its
 settings name, and restarts after the import only if that was not possible or the app uses another store.
 A new store has no seed, and must not be created before the app has chosen it. So the worker picks a seed,
-and offers it after the import.
+and offers it after the import. ``debug`` restarts in the same way, with the seed of its recording.
 """
 
 from __future__ import annotations
@@ -110,6 +110,14 @@ class HashSeedAdoption:
                 _warn("it runs under a debugger or a profiler")
             else:
                 self._restart(seed, "app")
+
+    def adopt(self, seed: int | None) -> None:
+        """Adopt a recording's seed, unless the user has set one or the process cannot restart."""
+        is_settled = self._seed and self._source != "settings"
+        if seed is None or str(seed) == self._seed or is_settled:
+            return
+        if not (self._obstacle or is_debugged_or_profiled()):
+            self._restart(seed, "app")
 
     def _restart(self, seed: int, source: Literal["settings", "offer", "app"]) -> NoReturn:
         self._start.restart({VARIABLE: str(seed), _SOURCE_VARIABLE: source}, remedy=_REMEDY)

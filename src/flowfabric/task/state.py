@@ -32,10 +32,23 @@ from flowfabric.core.payloads.coded_payloads import CODED
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.task.journal.journal import Journal
 
 
 _ABSENT: Final = "absent"
+
+
+def state_copy(entries: Iterable[JournalEntry], lock: str) -> tuple[JournalEntry, str] | None:
+    """Return a journal's copy of the state with its encoding, if there is one."""
+    if not (copies := [entry for entry in entries if role_of(entry) is Role.STATE_COPY]):
+        return None
+    # After a corrected input, the steps may have run with the state of another lock.
+    prefix = _copy_prefix(lock)
+    entry = next((one for one in copies if one.name.startswith(prefix)), copies[-1])
+    return entry, entry.name[len(prefix) : -len(STATE_COPY_SUFFIX)]
 
 
 def _copy_prefix(lock: str) -> str:
@@ -98,11 +111,8 @@ class RunState:
         leased, revision = self._journal.leased, self._journal.claim.state_revision
         is_rollback = self._journal.claim.rollback is not None
         entries = self._journal.recorded.values() if is_rollback or leased.lease.observer else ()
-        if copies := [entry for entry in entries if role_of(entry) is Role.STATE_COPY]:
-            # After a corrected input, the steps may have run with the state of another lock.
-            prefix = _copy_prefix(lock)
-            entry = next((one for one in copies if one.name.startswith(prefix)), copies[-1])
-            encoding = entry.name[len(prefix) : -len(STATE_COPY_SUFFIX)]
+        if (copy := state_copy(entries, lock)) is not None:
+            entry, encoding = copy
             leased.require_decoded(entry.value, f"{encoding}+{CODED}")
             return (None, None) if encoding == _ABSENT else (entry.value, encoding or None)
         if not revision:

@@ -181,3 +181,25 @@ def test_pdb_sees_the_handlers_variables(deploy, edit, typed, answer, is_sync):
     done = subprocess.run(command, input=typed, capture_output=True, text=True, timeout=60, check=True)
     assert answer in done.stdout
     assert "Traceback" not in done.stderr
+
+
+def test_gathered_checks_leave_the_app_usable(deploy):
+    async def check_and_submit(ff):
+        await asyncio.gather(*(check_recording(ff, RELEASED) for _ in range(3)))
+        async with ff:
+            return await (await ff.submit("price", 1)).state()
+
+    assert asyncio.run(check_and_submit(deploy())) == "waiting"
+
+
+def test_a_new_exception_is_called_new(shell, deploy):
+    deploy(".payload", ".load")
+    words = "debug", "billing:ff", "--from", str(RELEASED)
+    assert "exception is new: AttributeError" in shell.out(*words).splitlines()[-1]
+    deploy()
+    assert shell.json(*words)["new_exception"] is None
+
+
+def test_an_undecoded_input_is_labelled(shell, deploy):
+    deploy("range(32)", "32")
+    assert "Input: <not decoded: " in shell.run("debug", "billing:ff", "--from", str(RELEASED))[1]

@@ -31,7 +31,9 @@ from flowfabric.worker.debugging.recordings import (
     load_recording,
     read_recording,
     save_recording,
+    seed_advice,
 )
+from flowfabric.worker.runs.failures import describe
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -51,7 +53,7 @@ _HEADLINES: Final = {
     "next_call": "Stopped before {call!r}, which has no recorded outcome and would run next.",
     "wait": "The handler waits at {call!r}.",
     "journal_end": "Stopped at the end of the journal.",
-    "not_called": "The handler was not called: without recorded calls, it counts as one step.",
+    "not_called": "The handler was not called: the run has no recorded steps, so all its work would be real.",
     "interrupted": "Stopped early.",
 }
 
@@ -63,21 +65,25 @@ def debug(arguments: Namespace) -> int:
     if arguments.pdb and arguments.json:
         raise UsageError("give either --pdb or --json, but not both.")
     with without_upgrades(), redirect_stdout(sys.stderr) if arguments.json else nullcontext():
-        app = load_app(arguments.app)
         try:
-            recording = (
-                load_recording(Path(arguments.recording))
-                if arguments.recording
-                else run(_read(app, arguments))
-            )
+            if arguments.recording:
+                recording = load_recording(path := Path(arguments.recording))
+                if arguments.owns_process and path.is_file():  # A pipe cannot be read again after a restart.
+                    arguments.seed_adoption.adopt(recording.hash_seed.seed)
+                app = load_app(arguments.app)
+            else:
+                app = load_app(arguments.app)
+                recording = run(_read(app, arguments))
+                if arguments.owns_process:
+                    arguments.seed_adoption.adopt(recording.hash_seed.seed)
             if arguments.save:
                 save_recording(recording, Path(arguments.save))
-                print_note(f"saved the recording as {arguments.save}")
+                print_note(f"saved the recording as {arguments.save}; keep it as private as the store")
         except RecordingError as error:
             raise UsageError(f"{error}.") from error
         report = run(_follow(app, recording, arguments))
     if arguments.json:
-        print_result(arguments, report)
+        print_result(arguments, _masked(report))
     return {True: OK, False: REFUSED, None: USAGE}[report["fits"]]
 
 
@@ -112,11 +118,15 @@ async def _follow(app: FlowFabric, recording: Recording, arguments: Namespace) -
     )
     for upstream in attempt.recording.inputs.results if attempt.recording.inputs else ():
         show(f"Input from {upstream.name}: {payload_text(upstream.result, upstream.encoding)}")
+    if (lock_state := Outcomes(attempt.recording).lock_state()) is not None:
+        show(f"State of the lock {claim.lock!r}: {lock_state}")
     async with following(app, attempt, show_call) as stop:
         ending = _ending(stop, attempt)
         show("", *_lines(ending))
+        if advice := seed_advice(recording):
+            print_note(advice)  # Even code that fits may have stopped at another item of a set.
         if arguments.pdb and (stop.stack or stop.function):
-            await open_debugger(stop.stack, stop.function)
+            await open_debugger(stop, app, claim)
         elif arguments.pdb:
             print_note("there is no place for --pdb to stop; put breakpoint() into the handler instead")
     return {
@@ -124,6 +134,7 @@ async def _follow(app: FlowFabric, recording: Recording, arguments: Namespace) -
         "kind": claim.execution_kind,
         "state": state.value,
         "input": given,
+        "lock_state": lock_state,
         "calls": calls,
         **ending,
     }
@@ -139,6 +150,7 @@ def _ending(stop: Stop, attempt: LatestAttempt) -> dict[str, Any]:
         "function": stop.function and _function_text(stop.function),
         "arguments": _arguments(stop.function) if stop.function else {},
         "traceback": mask("".join(frames)),
+        "new_exception": mask(describe(stop.error)) if stop.error and stop.is_new_error else None,
         "stored_result": payload_text(view.result, view.result_encoding) if attempt.has_returned else None,
         "stored_reason": attempt.reason,
         "stored_traceback": attempt.traceback,
@@ -146,6 +158,16 @@ def _ending(stop: Stop, attempt: LatestAttempt) -> dict[str, Any]:
         "fits": True if finding is None else False if finding.held_back else None,
         "reason": finding and mask(finding.reason),
     }
+
+
+def _masked(value: Any, name: str = "") -> Any:
+    """Mask every text in a report. A text is read after its name, which may show that it is a secret."""
+    if isinstance(value, dict):
+        return {key: _masked(one, key) for key, one in value.items()}
+    if isinstance(value, list):
+        return [_masked(one) for one in value]
+    label = f"{name} = "
+    return mask(label + value, start=len(label)) if isinstance(value, str) else value
 
 
 def _lines(ending: dict[str, Any]) -> Iterator[str]:
@@ -171,6 +193,9 @@ def _lines(ending: dict[str, Any]) -> Iterator[str]:
     yield ""
     if ending["fits"] is None:
         yield f"The run cannot be followed: {ending['reason']}"
+    elif ending["fits"] and ending["new_exception"]:
+        yield "The calls fit the journal, but the handler does not end as the run did."
+        yield f"This exception is new: {ending['new_exception']}"
     else:
         yield "The code fits the journal." if ending["fits"] else f"The code does not fit: {ending['reason']}"
 

@@ -9,10 +9,12 @@ from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import state_word
 from flowfabric.core.journal.roles import JournalKey, Role, key_of_label, role_of, unescape
+from flowfabric.core.payloads.coded_payloads import coded_header, describe
 from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
+from flowfabric.task.state import state_copy
 from flowfabric.task.stored_errors.exceptions import summary
 
 if TYPE_CHECKING:
@@ -89,6 +91,19 @@ class Outcomes:
                 described.append(CallOutcome(self.name_of(key), outcome + self._failed_tries(undo)))
         return described
 
+    def lock_state(self) -> str | None:
+        """Describe the state that the run has found in its lock, or return None if it has no lock."""
+        claim, lock = self._recording.claim, self._recording.lock
+        if not claim.lock:
+            return None
+        if (copy := state_copy(self._entries.values(), claim.lock)) is not None:
+            entry, encoding = copy
+            coded = describe(entry.value)
+            return f"<not decoded: {coded}>" if coded else payload_text(entry.value, encoding)
+        if not claim.state_revision:
+            return "null"
+        return "<no longer stored>" if lock is None else payload_text(lock.state, lock.state_encoding)
+
     def _failed_tries(self, key: JournalKey) -> str:
         error, ordinal = "", 0
         while (entry := self._entries.get(attachment_key(key, Role.TRY, ordinal))) and entry.failed_try:
@@ -108,6 +123,8 @@ def key_of(call: Call) -> JournalKey:
 
 def payload_text(data: bytes | None, encoding: str | None) -> str:
     """Return a stored input, result or signal as text."""
+    if coded_header(data, encoding) is not None:
+        return f"<not decoded: {describe(data)}>"
     return "null" if data is None else without_marks(data, encoding).decode(errors="backslashreplace")
 
 

@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 import json
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +25,7 @@ from flowfabric.contracts.children import ChildGroupEntry, ChildGroupView, ReadC
 from flowfabric.contracts.flows import ParentResults, ReadParentResultsArgs
 from flowfabric.contracts.history import AttemptInfo, ListAttemptsArgs
 from flowfabric.contracts.journal import JOURNAL_FORMAT, JournalPage, ReadJournalArgs
+from flowfabric.contracts.keyring import HashSeed, ReadHashSeedArgs
 from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.locks import LockInfo, ReadLockArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
@@ -77,6 +79,8 @@ class Recording(Value):
     lock: LockInfo | None
     blobs: dict[str, bytes] = msgspec.field(default_factory=dict)
     """The offloaded values by reference, as the other codecs have left them."""
+    hash_seed: HashSeed = msgspec.field(default_factory=HashSeed)
+    """The store's seed, if the reader was allowed to have it."""
 
 
 async def read_recording(
@@ -99,6 +103,8 @@ async def read_recording(
         raise RecordingError("the run keeps changing while it is read. Try again, or pause it first")
     if recording.claim.is_masked or recording.journal.is_masked:
         raise RecordingError(MASKED.format("copy of the run"))
+    with suppress(errors.FlowFabricError):  # The token has another role, or the server an earlier release.
+        recording = replace(recording, hash_seed=await read(ReadHashSeedArgs()))
     if codecs is None or codecs.offload is None:
         return recording
     blobs = {}
@@ -154,6 +160,21 @@ def load_recording(path: Path) -> Recording:
     if recording.claim.journal_format > JOURNAL_FORMAT:
         raise RecordingError(newer)
     return recording
+
+
+def seed_advice(recording: Recording) -> str | None:
+    """Return what to do if this process may order sets differently. The seed is secret, so it is left out."""
+    if (seed := recording.hash_seed.seed) is None:
+        return (
+            "The store's hash seed is unknown, so sets may have another order than in the run. "
+            "If that matters, read the run again with a worker or operator token."
+        )
+    if os.environ.get("PYTHONHASHSEED") == str(seed) and not sys.flags.ignore_environment:
+        return None
+    return (
+        "This process's hash seed differs from the store's, so sets may have another order than in the run. "
+        "If that matters, set PYTHONHASHSEED to the hash_seed in the file that `debug --save` writes."
+    )
 
 
 def codecs_for(recording: Recording, codecs: Codecs | None) -> Codecs | None:
