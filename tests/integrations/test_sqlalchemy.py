@@ -2,6 +2,8 @@
 
 import asyncio
 import inspect
+import runpy
+import sys
 from contextlib import suppress
 
 import pytest
@@ -177,3 +179,9 @@ async def test_a_connection_and_a_session_without_a_bind_are_refused(ff):
             within(ff, connection)
         kept = within(ff, Session(connection)).submit("kept")
     assert [run.execution_id async for run in ff.runs()] == [kept.execution_id]
+
+
+def test_a_missing_library_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "sqlalchemy.ext.asyncio", None)
+    with pytest.raises(ImportError, match="Install the sqlalchemy extra"):
+        runpy.run_path(inspect.getfile(within))

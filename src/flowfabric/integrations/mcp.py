@@ -106,6 +106,11 @@ class MCPTools:
                 the next request opens a new session.
         """
         run = _integration_of(task)
+        if arguments and not hasattr(arguments, "keys"):
+            raise TypeError(
+                f"call_tool takes the tool's arguments as a mapping, but got a {type(arguments).__name__}. "
+                "Decode JSON text with json.loads first."
+            )
 
         async def call_tool(arguments: dict[str, Any]) -> CallToolResult:
             async with run.borrow(self._session, retire_on=_SESSION_LOST) as client:

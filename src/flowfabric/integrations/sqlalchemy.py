@@ -10,28 +10,6 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
-from sqlalchemy import (
-    Column,
-    Connection,
-    DateTime,
-    LargeBinary,
-    MetaData,
-    String,
-    Table,
-    event,
-    false,
-    func,
-    literal_column,
-    select,
-    true,
-)
-from sqlalchemy.dialects import postgresql
-from sqlalchemy.exc import DBAPIError, IntegrityError, UnboundExecutionError
-from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import scoped_session, sessionmaker
-from sqlalchemy.orm.session import SessionTransactionState
-from sqlalchemy.util import await_only, greenlet_spawn
-
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.errors import InvalidInput, TransactionRequired, UnusableConnection
 from flowfabric.task.calls.database_steps import (
@@ -45,6 +23,34 @@ from flowfabric.task.calls.database_steps import (
     sqlstate_of,
 )
 from flowfabric.util.blocks import transparent_context
+from flowfabric.util.extras import install_advice
+
+try:
+    from sqlalchemy import (
+        Column,
+        Connection,
+        DateTime,
+        LargeBinary,
+        MetaData,
+        String,
+        Table,
+        event,
+        false,
+        func,
+        literal_column,
+        select,
+        true,
+    )
+    from sqlalchemy.dialects import postgresql
+    from sqlalchemy.exc import DBAPIError, IntegrityError, UnboundExecutionError
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
+    from sqlalchemy.orm import scoped_session, sessionmaker
+    from sqlalchemy.orm.session import SessionTransactionState
+    from sqlalchemy.util import await_only, greenlet_spawn
+except ImportError as error:
+    raise ImportError(
+        f"This integration needs SQLAlchemy and greenlet. {install_advice('sqlalchemy')}"
+    ) from error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Generator

@@ -195,6 +195,17 @@ async def test_a_compensation_calls_a_tool(ff, shop, tmp_path):
     assert noted(tmp_path, "refunds") == [1]
 
 
+async def test_json_text_is_refused_as_arguments(ff, shop):
+    @ff.handler(retries=0)
+    async def order(task: Task):
+        with pytest.raises(TypeError) as refused:
+            await shop.call_tool(task, "refund", '{"order": 1}')
+        return str(refused.value)
+
+    async with simulate(ff):
+        assert "json.loads" in await (await ff.submit(order)).result()
+
+
 def test_wrong_arguments_say_what_to_pass(ff, shop, sessions):
     with pytest.raises(TypeError, match="Pass lambda: Client"):
         MCPTools(ff, "shop", Client(sessions.server))
