@@ -127,6 +127,11 @@ def test_other_code_gets_its_exit_code_and_fails_check_recording(shell, deploy, 
     assert (exit_code, reason in printed) == (code, True)
 
 
+def test_a_result_that_only_a_blob_can_hold_fits(shell, deploy):
+    run = asyncio.run(fail(deploy('await task.step("charge", charge, total, shares)', "text * 1_000")))
+    assert "The handler returned 'Lovelace" in shell.out("debug", "billing:ff", run)
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_recording_survives_an_editor(deploy, encoding):
     text = json.dumps(json.loads(RELEASED.read_text()), indent=4, sort_keys=True)

@@ -30,6 +30,8 @@ def debug_all(app, folder):
         for row in document("list", "--state", state, "--limit", "1000")["executions"]:
             if row["execution_kind"] not in handlers:
                 continue  # Its worker is in another language.
+            if counts["not_called"] and not handlers[row["execution_kind"]].takes_task:
+                continue  # It has no journal either, and an example may have hundreds.
             file = f"{folder}/{counts.total()}.json"
             for words in ((row["execution_id"], "--save", file), ("--from", file)):
                 report = document("debug", app, *words)

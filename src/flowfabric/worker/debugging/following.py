@@ -328,7 +328,9 @@ class _Follower(ReadOnlyEngine):
         """Return the place where the handler is, with the verdict. Further writes are refused."""
         self._is_closed, attempt, runtime = True, self._attempt, self._runtime
         stop = self._ending or self._current_stop()
-        if running.done() and isinstance(outcome := running.result(), Failed):
+        # A dry run offloads nothing, so it may refuse a result that a worker has stored.
+        is_final = stop.kind == "returned" and not attempt.has_raised
+        if not is_final and running.done() and isinstance(outcome := running.result(), Failed):
             stop = Stop("raised", error=outcome.error, stack=stack_of_error(outcome.error))
         if stop.error is not None:
             stored = attempt.reason.partition(":")[0] if attempt.has_raised else None
