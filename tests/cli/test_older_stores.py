@@ -47,6 +47,7 @@ async def ask_with_client(task: Task, opened=Depends(client)) -> None:
 
 READERS = {
     "check": "older_app:ff",
+    "debug": "older_app:ff {waiting}",
     "lock": "door",
     "list": "",
     "kinds": "",

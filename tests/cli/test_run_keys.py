@@ -53,7 +53,7 @@ def test_every_command_with_a_runs_id_has_a_key_and_is_tested_here():
         for command, parser in PARSERS.items()
         if any(one.type is values.execution_id and one.dest != "parent" for one in parser._actions)
     }
-    assert with_id == {*READERS, *OF_OPEN_RUNS, *BULK, "fork"}
+    assert with_id == {*READERS, *OF_OPEN_RUNS, *BULK, "fork", "debug"}
     assert [command for command in with_id if "--key" not in options_of(PARSERS[command])] == []
 
 
@@ -64,7 +64,7 @@ def test_the_arguments_after_the_id_keep_their_place(line):
     assert parse_arguments(shlex.split(line)).step == "charge"
 
 
-@pytest.mark.parametrize("command", [*READERS, *OF_OPEN_RUNS, "fork"])
+@pytest.mark.parametrize("command", [*READERS, *OF_OPEN_RUNS, "fork", "debug"])
 def test_an_id_together_with_a_key_is_refused(shell, command):
     words = [command, "--execution", NOBODY] if command in ("events", "log") else words_of(command)
     assert shell.run(*words, *KEY.split())[0] == 2
