@@ -73,6 +73,7 @@ def _masked(value: Any, names: frozenset[str]) -> Any:
         Role.TRY,
         Role.ORDER,
         Role.DRIFT,
+        Role.ENDING,
     ):
         changes["value"] = _masked_entry(value.value, role)
     return replace(value, **changes) if changes else value

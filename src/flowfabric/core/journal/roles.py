@@ -149,6 +149,8 @@ class Role(StrEnum):
     """The keys of calls whose drift has been reported, or the calls for which the run is held back."""
     CAUGHT_UP = "caught_up"
     """The fact that an attempt which has read its number has reached all recorded steps. From format 6."""
+    ENDING = "ending"
+    """The last events of an attempt, which only ``flowfabric debug`` reads. From format 6."""
 
 
 SUFFIXES: Final = {
@@ -187,6 +189,7 @@ RUN_FACTS: Final = frozenset(
         Role.FATAL_ERROR,
         Role.DRIFT,
         Role.CAUGHT_UP,
+        Role.ENDING,
     }
 )
 CALLS: Final = frozenset(Role) - SUFFIXES.keys() - RUN_FACTS

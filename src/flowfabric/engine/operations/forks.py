@@ -84,7 +84,7 @@ async def _journal_in_order(engine: Context, execution: Execution) -> list[Journ
         loaded = await engine.store.load([key_for(JournalRecord, identity) for _, identity in rows])
         entries += [(version, entry) for _, version, entry in loaded.rows if isinstance(entry, JournalRecord)]
     entries.sort(key=lambda item: (item[1].recorded_at, item[0], item[1].position))
-    return [entry for _, entry in entries]
+    return [entry for _, entry in entries if entry.role != Role.ENDING]
 
 
 def _entries_before(step: str, entries: list[JournalRecord], original: Execution) -> list[JournalRecord]:

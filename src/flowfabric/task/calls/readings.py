@@ -64,7 +64,15 @@ def _is_outcome(journal: Journal, entry: JournalEntry) -> bool:
     role = role_of(entry)
     if role is Role.FAILURE and (owner := owner_of(entry.name)) is not None:
         return attachment_key(owner, Role.RETRY, entry.ordinal) not in journal.recorded
-    return role not in (Role.ORDER, Role.TRY, Role.PROCESS, Role.RETRY, Role.DRIFT, Role.CAUGHT_UP)
+    return role not in (
+        Role.ORDER,
+        Role.TRY,
+        Role.PROCESS,
+        Role.RETRY,
+        Role.DRIFT,
+        Role.CAUGHT_UP,
+        Role.ENDING,
+    )
 
 
 async def resume_signals(runtime: Runtime) -> tuple[ResumeSignal, ...]:

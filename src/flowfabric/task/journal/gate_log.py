@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import hashlib
 import logging
 import time
@@ -235,6 +236,14 @@ class GateLog:
         await asyncio.gather(*(self._store(failure) for failure in unstored if failure in wanted))
         if not self._order.is_saved:
             await self._store_change(self._order.take_change(), self._writer)
+
+    def unsaved(self) -> tuple[tuple[tuple[JournalKey, StepFailure], ...], Splice]:
+        """Return the failures, with their keys, and the edit of the event order that ``save`` would store."""
+        failures = tuple(
+            (one.stored_at, one.stored) for one in self._unstored if one.stored_at and one.stored
+        )
+        change = copy.copy(self._order).take_change()
+        return failures, Splice(self._writer, *change, tuple(self._order.newly_overtaken))
 
     @property
     def next_key(self) -> JournalKey:

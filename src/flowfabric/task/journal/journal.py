@@ -35,6 +35,7 @@ from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
 from flowfabric.task.journal.cleanup_warnings import MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.journal.compensations import Compensations, park
+from flowfabric.task.journal.endings import store_ending
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
 from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures, leaves, reasons_of
 from flowfabric.task.journal.fatal_errors import fatal_errors_of, rebuilt, store_fatal_errors
@@ -454,6 +455,8 @@ class Journal(Entries):
                     timed_out = [one for one in log.timed_out if id(one.error) in ids]
                     repeated = sorted(retried + timed_out, key=lambda one: one.tick) if timed_out else retried
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, repeated, failed_at))
+                    if not path:
+                        await self._store_cause(error)
                 await log.end_attempt(reasons)
                 if (
                     lease.has_compensations
@@ -464,6 +467,14 @@ class Journal(Entries):
             elif self.checks.follows_failure and lease.stop_reason is Stop.ATTEMPT_TIMEOUT:
                 with suppress(Interrupt):  # The store may have ended the attempt already.
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, (), lease.interrupted_at))
+
+    async def _store_cause(self, error: BaseException) -> None:
+        """Store what has led to the attempt's exception, unless the failed step's name says so."""
+        (name, failure), log = self.origin_of(error), self.root_log
+        if not name:
+            await store_ending(self, log)
+        elif failure and log.gate.order.delivered and self.ordinals.get(failure.journal_key[0], 0) > 1:
+            await store_ending(self, log, failure.journal_key)
 
     async def end_run(self, *, stores_order: bool) -> None:
         """Close the waits of failed calls and cancel their children, once the handler has returned.
@@ -480,6 +491,9 @@ class Journal(Entries):
             self.root.continued_at = next_tick()
             with engine_code():
                 await self.root_log.save()
+        elif self.checks.follows_failure:
+            with engine_code():
+                await store_ending(self, self.root_log)
 
 
 class JournalCall(Call):

@@ -13,15 +13,18 @@ from flowfabric.contracts.locks import ReadLockArgs
 from flowfabric.contracts.reads import ServerTime, ServerTimeArgs
 from flowfabric.contracts.signals import ObserveSignalsArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.core.journal.order import decode_splice
-from flowfabric.core.journal.roles import Role, owner_of, role_of, unescape
+from flowfabric.core.journal.order import decode_splice, encode_splice
+from flowfabric.core.journal.roles import ADDABLE, RUN_FACTS, SUFFIXES, Role, owner_of, role_of, unescape
 from flowfabric.core.payloads.coded_payloads import MARKER, coded_header
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 from flowfabric.engine.codecs import payloads_in
 from flowfabric.engine.notifications.notifier import Notifier
 from flowfabric.engine.outages import FaultLog
+from flowfabric.task.journal.endings import LastEvents, ending_key
 from flowfabric.task.journal.entries import attachment_key
+from flowfabric.task.journal.step_values import step_bytes, step_value
 from flowfabric.task.matching.leftovers.log import LeftoverLog
+from flowfabric.task.stored_errors.exceptions import StepFailure
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -31,6 +34,18 @@ if TYPE_CHECKING:
     from flowfabric.worker.debugging.recordings import Recording
 
 _RETRY_MARKERS: Final = (Role.RETRY, Role.RESTART, Role.FAILED_CLEANUP)
+_BOOKKEEPING: Final = (
+    ADDABLE
+    | RUN_FACTS
+    | {
+        Role.WINNERS,
+        Role.LOSERS_CANCELLED,
+        Role.PROCESS,
+        Role.USAGE_CHARGED,
+        Role.RESERVATION_STATE,
+        Role.UNDO,
+    }
+)
 
 
 class NotRecorded(Exception):
@@ -68,6 +83,9 @@ class LatestAttempt:
         )
         self._now_ms = self._ended_at or claim.lease_expires_at - claim.lease_ttl_ms
         self._groups = {(one.parent_id, one.group): one for one in recording.groups}
+        key = last and ending_key(claim.execution_id, last.attempt_index)
+        endings = (one for one in recording.journal.entries if (one.name, one.ordinal) == key)
+        self._ending = next(endings, None) if self.has_returned or self.has_raised else None
         awaits_retry = self.has_raised and state is not PublicState.FAILED
         self.claim = replace(
             claim,
@@ -86,9 +104,45 @@ class LatestAttempt:
         """Return whether an entry is from this attempt, as far as its time tells."""
         return entry.recorded_at > self._began_after or entry.recorded_at == self._ended_at
 
+    def has_steps(self) -> bool:
+        """Return whether the run has recorded, or failed in, a call that does more than keep the books."""
+        names, bookkeeping = {self.failed_step}, {""}
+        for entry in self.journal.entries:
+            role, name = role_of(entry), entry.name
+            if role not in SUFFIXES and role not in _BOOKKEEPING:
+                return True
+            while role in SUFFIXES and (owner := owner_of(name)):
+                name = owner[0]
+            if role is not Role.PROCESS and role not in _RETRY_MARKERS:
+                (bookkeeping if role in _BOOKKEEPING else names).add(unescape(name))
+        return bool(names - bookkeeping)
+
+    def has_reacted_to_failure(self) -> bool:
+        """Return whether any attempt has made calls after a failure that a retry does not see again."""
+        return any(role_of(one) in _RETRY_MARKERS for one in self.recording.journal.entries)
+
+    @cached_property
+    def _last_events(self) -> LastEvents:
+        return LastEvents() if self._ending is None else step_value(self._ending, LastEvents)
+
     @cached_property
     def journal(self) -> JournalPage:
-        """The journal without what the attempt's end has written for a retry.
+        """The journal as it would be if the attempt had gone on to another call."""
+        page, events = self._journal_before_retry(), self._last_events
+        if self._ending is None:
+            return page
+        values = [(key, Role.FAILURE, step_bytes(key[0], one, StepFailure)) for key, one in events.failures]
+        if events.order is not None:
+            values.append((events.order[0], Role.ORDER, encode_splice(events.order[1])))
+        entries = {(one.name, one.ordinal): one for one in page.entries}
+        for key, role, value in values:
+            entries.setdefault(
+                key, replace(self._ending, name=key[0], ordinal=key[1], role=role, value=value)
+            )
+        return replace(page, entries=tuple(entries.values()))
+
+    def _journal_before_retry(self) -> JournalPage:
+        """Return the journal without what the attempt's end has written for a retry.
 
         The marker of the step that has failed the attempt stays, so that a dry run stops before that step.
         """
@@ -121,7 +175,9 @@ class LatestAttempt:
         return replace(page, entries=tuple(one for one in page.entries if not is_for_retry(one)))
 
     def has_failed_in(self, name: str, ordinal: int) -> bool:
-        """Return whether the attempt's exception came from a call of this name, or from one inside it."""
+        """Return whether the attempt's exception may have come from this call, or from one inside it."""
+        if (failed := self._last_events.failed_call) and failed[0] == name:
+            return failed[1] == ordinal
         name = unescape(name)
         return self.has_raised and (
             self.failed_step == name or self.failed_step.startswith(f"{name}[{ordinal}] > ")

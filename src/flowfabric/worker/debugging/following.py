@@ -61,6 +61,7 @@ if TYPE_CHECKING:
 
     from flowfabric.client.engines import Engines
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.journal import JournalEntry
     from flowfabric.engine.codecs import Codecs
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.handlers import Handler
@@ -99,7 +100,7 @@ class Stop:
     Attributes:
         kind: how it has ended. With ``interrupted``, the finding says why.
         calls: the calls that have not returned. The first is the one that ``kind`` speaks of.
-        function: that call's function with its arguments, if it is a step.
+        function: that call's function with its arguments, if it is a step and is known for certain.
         stack: the handler's frames at this place.
         finding: why the code does not fit, or else why the run cannot be followed.
         is_new_error: whether the attempt did not end with an exception of the class of ``error``.
@@ -172,10 +173,9 @@ def _stop_before_call(app: App, attempt: LatestAttempt) -> Stop | None:
         return Stop("interrupted", finding=_UNDECODED)
     if finding := version_misfit(handler, claim) or input_misfit(handler, claim, journal):
         return Stop("interrupted", finding=finding)
-    recorded = set(map(role_of, journal.entries))
-    if handler.takes_task and (recorded - {Role.DECODED, Role.PROCESS} or attempt.failed_step):
+    if handler.takes_task and attempt.has_steps():
         return None
-    if recorded & _WORK:
+    if not handler.takes_task and _WORK.intersection(map(role_of, journal.entries)):
         reason = "the journal has steps, but the handler takes no Task"
         return Stop("interrupted", finding=Finding(reason, held_back=True))
     has_begun = bool(journal.entries or claim.retry_count)
@@ -211,7 +211,8 @@ class _Follower(ReadOnlyEngine):
         self._open: dict[JournalCall, Context] = {}
         self._blocked: list[object] = []
         self._approvals: set[object] = set()
-        self._unreached: list[str] = []
+        self._unreached: list[JournalEntry] = []
+        self._maps: dict[roles.JournalKey, JournalCall] = {}
 
     # The engine
 
@@ -266,6 +267,8 @@ class _Follower(ReadOnlyEngine):
 
     def enter(self, call: Call) -> None:
         self._open[cast("JournalCall", call)] = copy_context()
+        if roles.split(key_of(call)[0])[1] == "map":
+            self._maps[key_of(call)] = cast("JournalCall", call)
 
     def leave(self, call: Call) -> None:
         self._open.pop(cast("JournalCall", call), None)
@@ -372,6 +375,10 @@ class _Follower(ReadOnlyEngine):
         if not calls:
             return Stop("journal_end", stack=stack_of(self._runtime.root))
         first, outcomes = calls[0], self._outcomes
+        if (count := sum(map(self._has_failed, calls))) > 1:
+            doubt = f"It is one of {count} calls of this name, and the run has not recorded which."
+            described = [CallOutcome(self._attempt.failed_step, doubt), *map(outcomes.of_open_call, calls)]
+            return Stop("failed_step", calls=described, stack=stack_of(self._runtime.root))
         is_wait = first in waits or (first.new is not None and first.new[1] is Role.SLEEP)
         return Stop(
             "wait" if is_wait else "failed_step" if self._has_failed(first) else "next_call",
@@ -392,26 +399,71 @@ class _Follower(ReadOnlyEngine):
             place = repr(stop.calls[0].name) if stop.calls else "a call"
             return (
                 f"the run has completed, but the handler now stops at {place}, which has no recorded "
-                "outcome. Either the call is new, or it failed or was cancelled just before the handler "
-                "returned, which a journal does not record"
+                "outcome. Either the call is new, or the run has not stored its failure"
             )
         if isinstance(stop.error, JournalMismatch):
             return str(stop.error)
         if self._unreached and (stop.kind == "returned" or stop.is_new_error):
-            names = ", ".join(map(repr, self._unreached[:UNREACHED_SHOWN]))
+            names = self._names(self._unreached)
             ending = "returns" if stop.error is None else f"raises {describe(stop.error)}"
             return f"the handler {ending} before it reaches these recorded steps: {names}"
+        if lost := self._lost_steps(stop):
+            return (
+                f"the handler can no longer reach these recorded steps: {self._names(lost)}. A replay may "
+                "repeat their work in another position. Keep each item in its position, and skip it inside "
+                "its step"
+            )
         return ""
 
-    def _unreached_steps(self) -> list[str]:
-        """Return the names of the attempt's recorded steps that the handler has not asked for."""
+    def _names(self, steps: Sequence[JournalEntry]) -> str:
+        return ", ".join(
+            repr(self._outcomes.name_of((one.name, one.ordinal))) for one in steps[:UNREACHED_SHOWN]
+        )
+
+    def _lost_steps(self, stop: Stop) -> list[JournalEntry]:
+        """Return the unreached steps to which none of the open calls can lead."""
+        if (runtime := self._runtime) is None:
+            return []
+        gate = runtime.journal.root_log.gate
+        # A failure is stored before any later call starts. If it is not, no recorded step has waited for it.
+        is_at_end = stop.kind == "failed_step" and not (
+            self._attempt.has_reacted_to_failure()
+            or gate.is_busy
+            or gate.timers.pending
+            or runtime.run.has_busy_branches(at_locks=True)
+            or any(call.is_optional for call in self._open)
+        )
+
+        def is_lost(step: JournalEntry) -> bool:
+            path = roles.split(step.full_name or step.name)[0]
+            group = roles.innermost_group(path)
+            if (
+                group is None
+                or (call := self._maps.get(group)) is None
+                or not isinstance(call.arguments, partial)
+            ):
+                return is_at_end
+            return int(path.removesuffix(" > ").rpartition("/")[2]) >= len(call.arguments.args[-1])
+
+        return list(filter(is_lost, self._unreached))
+
+    def _unreached_steps(self) -> list[JournalEntry]:
+        """Return the recorded steps on the attempt's path that the handler has not asked for."""
         assert self._runtime is not None
-        ordinals = self._runtime.journal.ordinals
+        attempt, journal = self._attempt, self._runtime.journal
+        bases = {one.basis for one in attempt.journal.entries if one.basis and attempt.has_written(one)}
+
+        def is_inherited(step: JournalEntry) -> bool:
+            if journal.has_read_run_state or step.input_revision != attempt.claim.input_revision:
+                return False
+            # Other code may have completed the run without the step.
+            return step.basis in bases or not attempt.has_returned
+
         return [
-            self._outcomes.name_of((entry.name, entry.ordinal))
+            entry
             for entry, is_detour in self._runtime.matcher.guard.with_detours()
             if role_of(entry) in _WORK
-            and entry.ordinal >= ordinals.get(entry.name, 0)
-            and self._attempt.has_written(entry)
+            and entry.ordinal >= journal.ordinals.get(entry.name, 0)
+            and (attempt.has_written(entry) or is_inherited(entry))
             and not (is_detour or roles.is_in_step(entry.full_name or entry.name))
         ]

@@ -278,7 +278,7 @@ class ReadOnlyEngine:
                 pass
             case WriteNotesArgs() | WriteReplyArgs() | WriteTagsArgs() if _has_records_ahead():
                 pass
-            case RecordStepArgs(role=role) if role in (Role.DRIFT, Role.CAUGHT_UP) or (
+            case RecordStepArgs(role=role) if role in (Role.DRIFT, Role.CAUGHT_UP, Role.ENDING) or (
                 role in _DISCARDED and _has_records_ahead()
             ):
                 return as_if_recorded(command)
