@@ -138,6 +138,14 @@ async def test_a_stored_ending_is_not_listed_and_a_replay_repeats_its_step(ff, s
     assert ([one.name for one in page.entries], effects) == (["first"], ["bad"])
 
 
+async def test_an_ending_is_not_a_journals_first_entry(ff, sim):
+    register(ff, lambda task: task.gather(*(task.step("price", act, one) for one in ("bad", "bad too"))))
+    run = await ff.submit("order")
+    await sim.advance(60)
+    page = await sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id, with_order=True))
+    assert ((await run.view()).public_state, page.entries) == ("failed", ())
+
+
 async def test_the_steps_of_earlier_attempts_must_be_reached(debug):
     stop = await debug(in_turn(step("first"), step("charge", "bad")), lambda _: asyncio.sleep(0), retries=2)
     assert (stop.finding.held_back, "'first'" in stop.finding.reason) == (True, True)

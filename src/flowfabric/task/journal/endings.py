@@ -46,12 +46,12 @@ def ending_key(execution_id: str, attempt_index: int) -> JournalKey:
 async def store_ending(journal: Entries, log: GateLog, failed_call: JournalKey | None = None) -> None:
     """Store the call that has failed the attempt, or else any unrecorded failures and cancellations.
 
-    An empty journal stays empty, because its first entry fixes the handler's version for a replay.
+    An empty journal stays empty, because any entry makes a retry or a replay count as a re-run.
     """
     claim, lease = journal.claim, journal.leased.lease
     if claim.journal_format < FORMAT_6 or log.is_frozen or lease.is_interrupted or lease.is_rehearsal:
         return
-    if not (journal.recorded or log.returned):
+    if not (journal.recorded or journal.has_written):
         return
     events = LastEvents(failed_call)
     if failed_call is None:

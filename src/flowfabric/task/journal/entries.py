@@ -38,11 +38,12 @@ class Entries:
         repeats_failures: whether a stored failure is raised again even if it was marked for a retry. A
             rollback needs this in order to follow the same code path as the failed attempt.
         has_read_state: whether the handler has read the stored state of its lock.
+        has_written: whether this run has added an entry through this object.
         checks: the matcher, which sets this attribute.
     """
 
     checks: Checks
-    has_read_state = False
+    has_read_state = has_written = False
     _read_until = 0
     """The time of the latest entry that ``read_again`` has read."""
 
@@ -136,7 +137,7 @@ class Entries:
         return self._note(entry)
 
     def _note(self, entry: JournalEntry) -> JournalEntry:
-        self.now_ms = max(self.now_ms, entry.recorded_at)
+        self.now_ms, self.has_written = max(self.now_ms, entry.recorded_at), True
         if self.leased.resident is not None:
             self.leased.resident.note_entry(entry)
         return entry
