@@ -32,6 +32,7 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.journal.journal import JournalCall
+from flowfabric.task.journal.step_values import step_value
 from flowfabric.worker.debugging.attempts import LatestAttempt, NotRecorded
 from flowfabric.worker.debugging.frames import is_at_breakpoint, stack_of, stack_of_error
 from flowfabric.worker.debugging.outcomes import CallOutcome, Outcomes, key_of
@@ -443,7 +444,7 @@ class _Follower(ReadOnlyEngine):
                 or not isinstance(call.arguments, partial)
             ):
                 return is_at_end
-            return int(path.removesuffix(" > ").rpartition("/")[2]) >= len(call.arguments.args[-1])
+            return _position(path) >= len(call.arguments.args[-1])
 
         return list(filter(is_lost, self._unreached))
 
@@ -459,11 +460,27 @@ class _Follower(ReadOnlyEngine):
             # Other code may have completed the run without the step.
             return step.basis in bases or not attempt.has_returned
 
+        def has_lost_race(step: JournalEntry) -> bool:
+            for path in roles.enclosing_paths(step.full_name or step.name):
+                race = journal.recorded.get(group) if (group := roles.innermost_group(path)) else None
+                if (
+                    race
+                    and role_of(race) is Role.WINNERS
+                    and _position(path) not in step_value(race, list[int])
+                ):
+                    return True
+            return False
+
         return [
             entry
             for entry, is_detour in self._runtime.matcher.guard.with_detours()
             if role_of(entry) in _WORK
             and entry.ordinal >= journal.ordinals.get(entry.name, 0)
             and (attempt.has_written(entry) or is_inherited(entry))
-            and not (is_detour or roles.is_in_step(entry.full_name or entry.name))
+            and not (is_detour or roles.is_in_step(entry.full_name or entry.name) or has_lost_race(entry))
         ]
+
+
+def _position(path: str) -> int:
+    """Return a branch's position in its group."""
+    return int(path.removesuffix(" > ").rpartition("/")[2])
