@@ -144,6 +144,8 @@ def _running_verbs(verbs: Any) -> None:
 
     summary = "print a script that completes commands and options in a shell"
     verb = _verb(verbs, "completion", summary, "completion:print_script", writes=False)
+    # It reads this parser, which the modules in `verbs` may not import.
+    verb.set_defaults(implementation="flowfabric.cli.completion:print_script")
     verb.add("SHELL", "bash or zsh", choices=("bash", "zsh"))
 
     summary = "run an app with the web page and a worker that reloads when code changes"
