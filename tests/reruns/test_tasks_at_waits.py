@@ -55,6 +55,7 @@ async def test_only_a_task_outside_steps_is_named_for_keeping_the_slot(ff, sim, 
 
     await ff.submit(refund)
     await until(questions)
+    await until(lambda: is_in_step or sim.warnings)
     socket.set_result(None)
     await sim.settle()
     assert [one.code for one in sim.warnings] == ([] if is_in_step else ["slot_kept"])

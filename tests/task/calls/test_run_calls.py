@@ -124,6 +124,7 @@ async def reads(ff, task, run):
     await task.sleep(1)
     link = await run.waitpoint_link("word", public_url="https://flows.example")
     seen = [await run.state(), (await run.view()).execution_kind, await run.notes(), await run.summary()]
+    assert (await run.explain()).sentence
     return [*seen, link.startswith("https://"), (await run.wait()).public_state]
 
 
