@@ -13,7 +13,7 @@ from flowfabric.reruns.ordering.permits import advance_permit
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from typing import Any
 
     from flowfabric.reruns.ordering.code import GatedCode
@@ -38,6 +38,7 @@ class ExpectedEvents:
         timers: the code's pending timers, by key.
         calls: the code's pending calls, by key.
         log: the stored form of the order.
+        clock: the seconds by which the wait for a missing event is measured.
 
     Attributes:
         passed_anchors: the keys of the steps and waits that their branches have already moved past. No new
@@ -51,7 +52,10 @@ class ExpectedEvents:
         timers: Mapping[str, Timer],
         calls: Mapping[str, Call],
         log: OrderLog,
+        *,
+        clock: Callable[[], float],
     ) -> None:
+        self._clock = clock
         self.passed_anchors: set[str] = set()
         self._order, self._code, self._run = order, code, code.run
         self._timers, self._calls, self._log = timers, calls, log
@@ -168,8 +172,8 @@ class ExpectedEvents:
             is_needed = self._log.is_strict and not event.flags & Flag.OPTIONAL
             limits |= {State.SLEEP: OUTSIDE_S, State.LOCK: OUTSIDE_S if is_needed else LOCK_S}
         if self._missing is None or self._missing[0] is not event:
-            self._missing = event, self._log.monotonic()
-        waited_s = self._log.monotonic() - self._missing[1]
+            self._missing = event, self._clock()
+        waited_s = self._clock() - self._missing[1]
         in_calls = {call.task for call in self._calls.values()}
         if run.caller is not run.task:
             # The handler is sync, so the run's asyncio task only waits for the handler's thread.

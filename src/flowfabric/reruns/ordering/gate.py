@@ -17,6 +17,7 @@ The journal stores the order; see ``flowfabric.task.journal.gate_log``.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
@@ -72,12 +73,21 @@ class Gate:
         self.timers = Timers(self.code)
         self._opener = opener
 
-    def open(self, log: OrderLog, order: Order, *, has_history: bool, is_nested: bool) -> None:
+    def open(
+        self,
+        log: OrderLog,
+        order: Order,
+        *,
+        has_history: bool,
+        is_nested: bool,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         """Start ordering events.
 
         Args:
             log: the stored form of the order.
             order: the stored event order.
+            clock: the seconds by which the wait for a missing event is measured.
             has_history: whether the journal has entries, which are delivered before any new call begins.
             is_nested: whether this is the gate of a step, whose code may differ between tries.
         """
@@ -87,7 +97,9 @@ class Gate:
         self._starting: deque[Join] = deque()
         self._arrivals = arrivals = Arrivals(order, self.code, self.timers)
         self._quiescence = Quiescence(self.code, self._check)
-        self._expected = ExpectedEvents(order, self.code, self.timers.pending, arrivals.calls, log)
+        self._expected = ExpectedEvents(
+            order, self.code, self.timers.pending, arrivals.calls, log, clock=clock
+        )
         look_again = self._quiescence.schedule_later
         self._additions = Additions(arrivals, self.code.run, look_again)
         self._restorations = Restorations(order, arrivals, self.timers.pending) if order.deleted else None

@@ -48,9 +48,6 @@ class OrderLog(Protocol):
     def now_ms(self) -> int:
         """The latest reading of the store's clock."""
 
-    def monotonic(self) -> float:
-        """Return the seconds of a clock that stands still at the breakpoints of a dry run."""
-
     def deadline(self, key: str) -> int | None:
         """Return a timer's recorded deadline, or None if it has none."""
 

@@ -105,7 +105,9 @@ class GateLog:
             overtaken = _overtaken_places(splices, events) if splices else set()
         has_deletions = splices and not path and any(splice.removed for splice in splices)
         self._order = Order(events, overtaken, deleted_places(splices) if has_deletions else None)
-        gate.open(self, self._order, has_history=bool(entries.recorded), is_nested=bool(path))
+        gate.open(
+            self, self._order, clock=self.monotonic, has_history=bool(entries.recorded), is_nested=bool(path)
+        )
 
     # The methods of the `OrderLog` protocol, which `Gate` calls
 
