@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.journal.order import Event, Flag
@@ -53,7 +54,7 @@ class ExpectedEvents:
         calls: Mapping[str, Call],
         log: OrderLog,
         *,
-        clock: Callable[[], float],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._clock = clock
         self.passed_anchors: set[str] = set()
