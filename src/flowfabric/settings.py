@@ -608,6 +608,7 @@ OTHERS: Final = {
     "FF_CONFIG": "The settings file, which every command reads. `--config` overrides it.",
     "FF_DEBUG": "If set, the command line prints a traceback with every error.",
     "DJANGO_SETTINGS_MODULE": "If set, commands that take an app and pool processes set Django up first.",
+    "PYTHONHASHSEED": "If set, `worker` and `debug` use it instead of the store's hash seed.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
         "The number of waiting runs, and of ended runs, that `bench growth` uses. Default: 1000000."
