@@ -134,6 +134,7 @@ async def test_every_entry_stores_the_role_that_its_name_had_in_format_3(ff, sim
     run = await ff.submit(order)
     await run.wait()
     entries = await entries_of(sim, run, with_order=True)
+    entries = [entry for entry in entries if entry.role != roles.Role.ENDING]  # Format 3 has none.
     assert len({entry.role for entry in entries}) >= 24
     assert [entry.role for entry in entries] == [roles.role_of(replace(entry, role="")) for entry in entries]
 
