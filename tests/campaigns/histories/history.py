@@ -66,7 +66,6 @@ class History:
     async def play(self, url="memory://"):
         """Return the faults that the first faulty action shows."""
         async with simulate(self.ff, url=url, now=START) as self.sim:
-            self.shop.warnings = self.sim.warnings
             try:
                 for name in self.random.choices(list(ACTIONS), list(ACTIONS.values()), k=LENGTH):
                     await getattr(self, name)()

@@ -40,7 +40,6 @@ class Shop:
     def __init__(self, *, is_encrypted):
         self.ff = FlowFabric("memory://", codec=[Encrypt({"key": bytes(32)})] if is_encrypted else None)
         self.faults = []
-        self.warnings = []
         self.broken = set()
         """The names of the steps that fail at present."""
         self.basis = {}
@@ -85,17 +84,6 @@ class Shop:
             self.faults.append(f"the charge of {charged} is refunded twice")
 
     @contextmanager
-    def _heeding_warnings(self, task, receipt, order):
-        """Amend a charge by hand if the worker warns that its refund comes from a corrected order."""
-        seen = len(self.warnings)
-        try:
-            yield
-        finally:
-            for code, message in self.warnings[seen:]:
-                if code == "compensation_unchecked" and task.execution_id in message:
-                    self._receipts[receipt] = self.basis[task.execution_id] = order
-
-    @contextmanager
     def _holding(self, task, lock):
         if task.lock != lock:
             self.faults.append(f"a run for {lock} holds the lock {task.lock}")
@@ -123,8 +111,7 @@ class Shop:
 
             with self._holding(task, account_lock(order)):
                 receipt = await self._first_step(task, "charge", order)
-                with self._heeding_warnings(task, receipt, order):
-                    await task.on_rollback("refund", refund, receipt, order["account"], order["cents"])
+                await task.on_rollback("refund", refund, receipt, order["account"], order["cents"])
                 await self._step(task, "invoice", order)
                 await task.sleep(10)
                 await self._step(task, "ship", order)

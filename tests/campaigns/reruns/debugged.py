@@ -21,9 +21,7 @@ class DebuggedTrial(Trial):
         self.counts[str(view.public_state)] += 1
         expected = {"completed": {"returned"}, "cancelled": {"wait"}, "failed": {"failed_step"}}
         for stop in await debug_both_ways(self.app(), self.sim, run):
-            # A failure that another branch's call has stored is raised again from the journal.
-            is_same_error = stop.kind == "raised" and not stop.is_new_error and view.public_state == "failed"
-            if stop.finding or not (is_same_error or stop.kind in expected[view.public_state]):
+            if stop.finding or stop.kind not in expected[view.public_state]:
                 self.faults.append(
                     f"it is {view.public_state} {view.failure_step!r}, but debug ends with {stop}"
                 )
