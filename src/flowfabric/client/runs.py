@@ -188,7 +188,7 @@ class Run(Generic[T]):
         return await journalled(self._sender, ("run.state", execution_id), read, PublicState)
 
     async def explain(self) -> Explanation:
-        """Return what the run is doing or waiting for, as ``flowfabric explain`` does.
+        """Return the explanation of the run's state, as ``flowfabric explain`` does.
 
         The result's ``sentence`` and ``would_change_it`` are for people, and its ``code`` is for programs.
 

@@ -60,7 +60,7 @@ class Registration:
         self._changed = asyncio.Event()
         self._is_registered = False
         self._replaced: set[str] = set()
-        """The handler kinds that have new code, and for which the worker has not registered anew yet."""
+        """The handler kinds that were replaced since the worker last registered."""
 
     async def publish(self) -> None:
         """Publish the handler declarations before the first claim.

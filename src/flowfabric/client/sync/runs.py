@@ -42,7 +42,7 @@ class Run(Twin[AsyncRun[T]]):
     state = journalled(AsyncRun.state)
     """Return the run's current state, such as ``completed`` or ``failed``."""
     explain = journalled(AsyncRun.explain)
-    """Return what the run is doing or waiting for, as ``flowfabric explain`` does."""
+    """Return the explanation of the run's state, as ``flowfabric explain`` does."""
     wait = journalled(AsyncRun.wait)
     """Wait for the run to end, successfully or not, and return a snapshot of its final state."""
     cancel = journalled(AsyncRun.cancel)

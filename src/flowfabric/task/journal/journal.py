@@ -469,7 +469,7 @@ class Journal(Entries):
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, (), lease.interrupted_at))
 
     async def _store_cause(self, error: BaseException) -> None:
-        """Store what has led to the attempt's exception, unless the failed step's name says so."""
+        """Store the attempt's last events, unless the failed step's name identifies the call."""
         (name, failure), log = self.origin_of(error), self.root_log
         if not name:
             await store_ending(self, log)

@@ -142,7 +142,7 @@ class LatestAttempt:
         return replace(page, entries=tuple(entries.values()))
 
     def _journal_before_retry(self) -> JournalPage:
-        """Return the journal without what the attempt's end has written for a retry.
+        """Return the journal without the entries that prepare the next retry.
 
         The marker of the step that has failed the attempt stays, so that a dry run stops before that step.
         """

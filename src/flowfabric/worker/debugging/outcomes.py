@@ -57,7 +57,7 @@ class Outcomes:
         return CallOutcome(self.name_of(key), outcome + self._failed_tries(key))
 
     def of_open_call(self, call: Call) -> CallOutcome:
-        """Describe what the journal has of a call that has not ended."""
+        """Describe the journal entry and the failed tries of an open call."""
         key = key_of(call)
         return CallOutcome(self.name_of(key), (self._recorded(key) + self._failed_tries(key)).strip())
 

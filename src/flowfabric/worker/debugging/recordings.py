@@ -163,7 +163,7 @@ def load_recording(path: Path) -> Recording:
 
 
 def seed_advice(recording: Recording) -> str | None:
-    """Return what to do if this process may order sets differently. The seed is secret, so it is left out."""
+    """Return advice if this process's hash seed may differ from the store's. It omits the secret seed."""
     if (seed := recording.hash_seed.seed) is None:
         return (
             "The store's hash seed is unknown, so sets may have another order than in the run. "
