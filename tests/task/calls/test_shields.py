@@ -10,6 +10,7 @@ from sqlalchemy.orm import sessionmaker
 from flowfabric import SyncTask, Task
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.integrations.sqlalchemy import once, step_table
+from flowfabric.task.leases.engine import LeasedEngine
 from tests.support.polling import until
 from tests.support.simulations import everywhere
 
@@ -62,6 +63,25 @@ async def test_a_cancellation_waits_for_the_first_step_and_undoes_it(ff, sim, ai
     run = await ff.submit(trip)
     assert await airline.cancel(run, explain) == "+slow -slow"
     assert sim.warnings == []
+
+
+async def test_a_renewal_during_the_start_of_a_step_keeps_its_name(ff, sim, airline, monkeypatch):
+    @ff.handler
+    async def trip(task: Task) -> None:
+        await airline.book(task, "slow")
+
+    async def renew_before_reply(leased, command, execute=LeasedEngine.execute, **options):
+        reply = await execute(leased, command, **options)
+        if getattr(command, "starts_shielded_step", None):
+            await execute(leased, leased.lease.renewal())
+        return reply
+
+    async def explain():
+        assert "waits for the shielded step 'slow'" in (await run.explain()).sentence
+
+    monkeypatch.setattr(LeasedEngine, "execute", renew_before_reply)
+    run = await ff.submit(trip)
+    assert await airline.cancel(run, explain) == "+slow -slow"
 
 
 @everywhere

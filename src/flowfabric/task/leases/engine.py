@@ -153,7 +153,11 @@ class LeasedEngine:
         if lease.shields is None:
             lease.shields, lease.has_compensations = Shields(run), True
         if not lease.shields.cover_caller:
-            await self.execute(replace(lease.renewal(), starts_shielded_step=step.journal_key[0]))
+            lease.shields.starting.append(step.journal_key)
+            try:
+                await self.execute(replace(lease.renewal(), starts_shielded_step=step.journal_key[0]))
+            finally:
+                lease.shields.starting.remove(step.journal_key)
         lease.require_call()
         lease.shields.add(step)
 

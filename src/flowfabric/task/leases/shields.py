@@ -31,6 +31,7 @@ class Shields:
 
     Attributes:
         deferred_stop: the function that stops the handler after the last of them, if a rollback is pending.
+        starting: the steps that wait for the store's consent. A renewal must not erase their names there.
     """
 
     deferred_stop: Callable[[], None] | None = None
@@ -38,6 +39,7 @@ class Shields:
 
     def __init__(self, run: BranchingRun) -> None:
         self._running: dict[JournalKey, Try] = {}
+        self.starting: list[JournalKey] = []
         self._run = run
         self._blocked: set[asyncio.Task[Any]] = set()
         self._ended = asyncio.Event()
@@ -47,8 +49,8 @@ class Shields:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The journal names of the oldest running steps. The watchdog's thread reads this too."""
-        return tuple(name for name, _ in islice(self._running.copy(), RUNNING_STEPS_MAX))
+        """The journal names of the oldest running and starting steps. The watchdog's thread reads it too."""
+        return tuple(name for name, _ in islice([*self._running.copy(), *self.starting], RUNNING_STEPS_MAX))
 
     @property
     def cover_caller(self) -> bool:
