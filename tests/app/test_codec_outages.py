@@ -298,6 +298,7 @@ async def test_a_value_whose_blob_is_missing_for_a_while_is_not_journalled_witho
     assert await run.result() == LARGE
 
 
+@pytest.mark.slow
 async def test_a_sync_handlers_step_outlasts_an_outage(sim, ff, bucket, impatient):
     @ff.handler(retries=0)
     def main(task: SyncTask) -> str:
@@ -340,6 +341,7 @@ async def test_a_short_outage_repeats_no_running_step(sim, ff, bucket, monkeypat
     assert (await run.result(), tries) == (LARGE, [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["input", "step", "state", "write"])
 async def test_a_rollback_outlasts_an_outage(sim, ff, bucket, part):
     undone = []

@@ -209,6 +209,7 @@ async def test_a_client_that_does_not_know_coded_inputs_cannot_claim_one():
         assert not (await ff.engine.execute(claiming)).claims
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["step", "failure", "signal", "child", "run", "state", "other state"])
 async def test_a_run_is_held_back_while_decode_fails_and_then_continues(part):
     codec, value = Compress(), "x" * 20
@@ -349,6 +350,7 @@ async def test_the_page_shows_the_codec_and_the_size(tmp_path):
         assert ("stored with the codec encrypt" in page, "flowfabric-coded" in page) == (True, False)
 
 
+@pytest.mark.slow
 def test_the_sync_api_and_its_transactions_use_the_codecs(tmp_path):
     ff = sync.FlowFabric(f"sqlite:///{tmp_path}/app.db", codec=[Compress(), Encrypt({"old": OLD})])
 
@@ -410,6 +412,7 @@ def test_invalid_codecs_are_refused_without_showing_a_key(tmp_path):
         assert SECRET not in str(raised.value)
 
 
+@pytest.mark.slow
 @everywhere
 async def test_two_sweeps_remove_only_the_blobs_that_nothing_refers_to(simulating, tmp_path):
     codec = Offload(tmp_path / "blobs", above=10)

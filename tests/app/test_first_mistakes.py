@@ -76,6 +76,7 @@ async def test_several_inputs_in_a_submission(ff):
         sync.FlowFabric("memory://").submit(handler, 1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [False, True])
 @pytest.mark.parametrize("method", ["call", "submit"])
 async def test_several_inputs_for_a_child(ff, is_sync, method):

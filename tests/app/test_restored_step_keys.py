@@ -69,6 +69,7 @@ async def test_everything_that_a_restored_run_starts_has_the_same_step_keys(ff, 
     assert (len(first), first) == (13, second)
 
 
+@pytest.mark.slow
 async def test_children_keep_their_step_keys_if_they_are_created_in_another_order(ff, sim, charges):
     pauses = [1, 2]
 
@@ -126,6 +127,7 @@ async def test_separate_stores_with_the_same_schedule_share_no_step_keys(ff, cha
     assert len(dict(charges)) == len(charges) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [Debounce(1), Batch(5, within=1)], ids=["debounce", "batch"])
 async def test_only_a_run_that_can_be_merged_into_has_new_step_keys(ff, sim, charges, overlap):
     @ff.handler(lock="a", overlap=overlap)

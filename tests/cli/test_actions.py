@@ -93,6 +93,7 @@ def test_approvals_are_listed_unless_an_action_is_given() -> None:
     assert parse_arguments(["approvals", "--of", "ada"]).implementation.endswith(":list_approvals")
 
 
+@pytest.mark.slow
 def test_the_reference_has_a_section_for_each_action() -> None:
     page = render_cli_reference()
     for verb, action in [*ACTIONS, ("approvals", "revoke")]:

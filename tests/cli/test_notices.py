@@ -23,6 +23,7 @@ def test_no_store_is_announced_if_no_file_is_created(shell, url):
     assert "created a new" not in shell.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "effect"),
     [([], FROM_THE_START), (["--keep-journal"], FROM_THE_JOURNAL), (["--trust-journal"], FROM_THE_JOURNAL)],

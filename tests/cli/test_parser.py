@@ -127,5 +127,6 @@ def test_the_reference_has_every_verb_option_code_and_variable() -> None:
         assert text in page
 
 
+@pytest.mark.slow
 def test_the_reference_page_is_the_one_that_the_parser_makes() -> None:
     assert (ROOT / "docs/reference/cli.md").read_text().endswith(render_cli_reference()), "run `make docs`"

@@ -92,6 +92,7 @@ def test_the_variable_of_another_engine_creates_no_default_store(shell, monkeypa
     assert not Path("flowfabric.db").exists()
 
 
+@pytest.mark.slow
 def test_url_and_namespace_come_from_the_flag_the_variable_or_the_file(configure, out, monkeypatch):
     configure(url="sqlite:///file.db", namespace="file")
     runs = {"file": out("submit", "order")}
@@ -138,6 +139,7 @@ def test_a_new_token_is_for_the_namespace_of_the_file(configure, capsys):
     assert tomllib.loads(capsys.readouterr().err)["token"][0]["namespace"] == "shop"
 
 
+@pytest.mark.slow
 def test_retention_uses_the_periods_of_the_file(configure, out):
     configure(retention="1w")
     out("cancel", cancelled := out("submit", "order"))
@@ -150,6 +152,7 @@ def test_retention_uses_the_periods_of_the_file(configure, out):
     assert main(["retention"]) == 2
 
 
+@pytest.mark.slow
 def test_keys_use_the_secret_and_the_grace_period_of_the_file(configure, out):
     configure(waitpoint_hmac_secret=SECRET)
     out("keys", "seed")

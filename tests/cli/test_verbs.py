@@ -216,6 +216,7 @@ def test_nothing_that_waits_is_nothing_to_approve(shell: Shell) -> None:
         assert shell.err.endswith("[waitpoint_not_found]\n")
 
 
+@pytest.mark.slow
 def test_a_signal_may_come_before_the_wait_and_is_recognised_when_it_comes_again(shell: Shell) -> None:
     execution_id = shell.submit("ask", "ada")
     words = ("signal", execution_id, "paid", "--payload", "3", "--idempotency-key", "payment 1")
@@ -305,6 +306,7 @@ def test_a_pending_migration_is_told_and_not_applied(shell: Shell) -> None:
     assert (shell.folder / "work.db").read_bytes() == b""
 
 
+@pytest.mark.slow
 def test_a_lane_is_paused_and_active_again(shell: Shell) -> None:
     execution_id = shell.submit("greet", "ada", "--delay", "1h")
     assert shell.json("lane", "pause", "default", "--reason", "upgrade") == {
@@ -468,6 +470,7 @@ def test_events_prints_the_events_and_the_next_cursor(shell: Shell) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_events_are_filtered_by_tag_execution_and_namespace(shell: Shell) -> None:
     tagged = shell.submit("greet", 1, "--tag", "team.name=media")
     other = shell.submit("greet", 2)
@@ -522,6 +525,7 @@ def test_a_paused_execution_is_shown_as_such_until_it_is_unpaused(shell: Shell) 
     assert set(shell.json("unpause", execution_id)) == {"Unpaused"}
 
 
+@pytest.mark.slow
 def test_a_budget_is_created_limited_shown_and_reset(shell: Shell) -> None:
     creating = (
         "budget",

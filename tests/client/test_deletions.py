@@ -246,6 +246,7 @@ async def test_a_key_that_has_joined_a_run_without_a_policy_is_freed(ff, sim, wa
     assert await traces(sim) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interrupted", ["_free_keys", "_mark_and_finish", "remove_all"])
 async def test_an_interrupted_deletion_is_finished_in_the_background(ff, sim, monkeypatch, interrupted):
     run, flow = await order(ff, MARKER), Flow("flow")

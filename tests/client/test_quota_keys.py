@@ -108,6 +108,7 @@ async def test_a_backlog_of_one_key_that_no_single_claim_gets_through_delays_no_
     assert set(seen) == {"a", "b"}
 
 
+@pytest.mark.slow
 async def test_an_execution_that_resumes_needs_a_slot_but_no_room_in_the_rate_window(ff, sim):
     @ff.handler(quota="q", quota_key=lambda _: 7)
     async def nap(task: Task) -> float:
@@ -162,6 +163,7 @@ async def test_of_many_submissions_at_once_without_a_window_one_runs(ff, sim):
     assert len({run.execution_id for run in runs}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "a"])
 @pytest.mark.parametrize("limits", [[2], [0], [5, 2], [2, 5], [2, 10, 1]], ids=str)
 @pytest.mark.parametrize(("expired", "recent"), [(0, 10), (4, 6)])
@@ -211,6 +213,7 @@ def starts(ff, sim):
     return starts
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_key_keeps_its_window_while_its_rate_is_lifted(ff, starts):
     quota = await ff.create_quota("q", max_requests=10, per=3_600)
@@ -221,6 +224,7 @@ async def test_a_key_keeps_its_window_while_its_rate_is_lifted(ff, starts):
     assert await starts(5, "a") == 0
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("key", [None, "a"])
 async def test_an_overridden_rate_that_is_removed_and_set_again_keeps_its_starts(ff, starts, key):
@@ -233,6 +237,7 @@ async def test_an_overridden_rate_that_is_removed_and_set_again_keeps_its_starts
     assert await starts(5, key) == 0
 
 
+@pytest.mark.slow
 async def test_a_lowered_rate_keeps_the_starts_since_the_clock_was_set_back(ff, sim, starts):
     quota = await ff.create_quota("q", max_requests=10, per=3_600)
     await starts(10)

@@ -95,6 +95,7 @@ async def test_a_long_outage_is_made_up_for_with_its_last_thousand_times(ff, sim
     assert [one.count for one in view.omissions] == [view.missed]
 
 
+@pytest.mark.slow
 async def test_more_overlapping_runs_than_one_commit_takes_are_all_submitted_at_once(ff, sim):
     await ff.create_schedule("s", Every(HOUR, catch_up="all", overlap="allow"), "nobody runs it")
     await sim.outage(210 * HOUR)
@@ -573,6 +574,7 @@ async def replay_two_runs(ff, sim, overlap, **options):
     return schedule, runs
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
 async def test_replays_take_turns_unless_the_schedule_allows_overlap(ff, sim, begun, overlap):
@@ -596,6 +598,7 @@ async def test_a_replay_is_the_previous_run_for_the_next_time(ff, sim, begun, ov
     assert begun[3:] == [(4, 13), *expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["pause", "delete"])
 async def test_waiting_replays_outlast_the_schedule_and_a_cancelled_replay(ff, sim, begun, action):
     schedule, runs = await replay_two_runs(ff, sim, "skip")
@@ -606,6 +609,7 @@ async def test_waiting_replays_outlast_the_schedule_and_a_cancelled_replay(ff, s
     assert begun[3:] == [(8, 13)]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("is_paused", [False, True])
 async def test_allowing_overlap_starts_the_waiting_replays(ff, sim, begun, monkeypatch, is_paused):

@@ -78,6 +78,7 @@ async def test_a_period_covers_whole_hours_of_the_last_31_days(bed, since, hours
     assert await completed(bed, since) == {"mail": (hours, previous_hours)}
 
 
+@pytest.mark.slow
 async def test_a_month_is_read_from_few_records_however_many_processes_wrote_it(bed):
     for _ in range(20):
         async with Engine(OpenStore(bed.store)) as engine:

@@ -198,6 +198,7 @@ MISFITS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("value", "words"), MISFITS)
 async def test_a_plain_input_that_does_not_fit_is_refused_or_held_back(ff, simulating, value, words):
     async with simulating(ff) as sim:
@@ -343,6 +344,7 @@ async def test_a_validator_that_depends_on_the_time_cannot_stop_a_re_run(ff, sim
     assert await run.result() == 7
 
 
+@pytest.mark.slow
 async def test_no_input_sets_the_task_a_dependency_or_a_keyword_of_a_partial(ff, sim):
     async def pay(task: Task, a: int, db: Annotated[str, Depends(lambda: "real")], b: int, *, mode, **rest):
         return [a, db, b, mode, rest]

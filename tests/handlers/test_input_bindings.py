@@ -332,6 +332,7 @@ async def test_the_page_starts_a_run_with_optional_arguments(first, fields, valu
     assert calls == [{"to": value, "channel": channel, "dry_run": True} for channel in ("mail", "sms")]
 
 
+@pytest.mark.slow
 async def test_the_page_corrects_an_optional_argument_and_keeps_the_first():
     calls = []
     async with deployed(app("day: datetime, channel: str = 'mail'", calls)) as at:

@@ -173,6 +173,7 @@ async def test_a_submission_that_its_lane_refuses_leaves_its_key_free(ff, simula
         assert (await ff.submit(call, idempotency_key="key")).duplicate
 
 
+@pytest.mark.slow
 @on("memory", "http")
 @pytest.mark.parametrize("value", [7, b"raw"])
 async def test_a_key_finds_its_run_after_the_handlers_options_have_changed(ff, simulating, value):

@@ -90,6 +90,7 @@ def test_nothing_can_turn_bytes_into_code() -> None:
     assert found_in(sources_with(*RUNS_CODE), lambda text: RUNS_CODE & set(imported(ast.parse(text)))) == []
 
 
+@pytest.mark.slow
 def test_only_the_process_pool_has_pipes_that_pickle() -> None:
     users = [
         path

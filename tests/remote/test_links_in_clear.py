@@ -29,6 +29,7 @@ async def test_a_server_reached_in_clear_is_told_of(url: str, caplog: pytest.Log
     assert "word" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "url", ["https://flows.example", "http://localhost:9090", "http://127.0.0.1:9090", "http://[::1]:9090"]
 )

@@ -127,6 +127,7 @@ async def test_threads_without_an_order_may_use_each_name_once(ff, sim) -> None:
     assert "Give each use a name of its own" in view.failure_reason
 
 
+@pytest.mark.slow
 async def test_reports_of_usage_in_threads_count_once_in_any_order(ff, sim) -> None:
     await ff.create_budget("team")
 

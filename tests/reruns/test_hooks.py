@@ -156,6 +156,7 @@ async def test_a_hook_that_fails_its_check_is_removed_and_breaks_no_other_code(f
         hooks.uninstall(loop)
 
 
+@pytest.mark.slow
 async def test_an_untested_python_and_a_slower_fallback_get_one_warning_each(ff, monkeypatch, caplog):
     async def fails(root, gate):
         return False

@@ -112,6 +112,7 @@ async def test_the_clock_of_the_store_reads_the_same_in_every_run_except_in_step
     assert await (await ff.submit(order)).result() == [HOUR * 1_000] * 2
 
 
+@pytest.mark.slow
 async def test_a_branch_that_awaits_other_things_is_waited_for(ff, sim, did):
     shared = asyncio.Lock()
 
@@ -349,6 +350,7 @@ async def under_a_semaphore(task):
     await asyncio.gather(*(one() for _ in range(30)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "most"),
     [

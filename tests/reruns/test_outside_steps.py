@@ -65,6 +65,7 @@ class Limiter:
     wake.__module__ = "limiters"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later_period_s", [0.01, 0.003, 0.04])
 async def test_the_timers_of_a_rate_limiter_may_differ(ff, sim, did, later_period_s):
     @ff.handler

@@ -247,6 +247,7 @@ async def test_a_task_in_a_list_continues_unless_the_list_is_the_handlers_own(ap
     tasks[0].cancel()
 
 
+@pytest.mark.slow
 async def test_a_fetch_that_other_runs_share_survives_the_branch_that_started_it(ending):
     class Client:
         def __init__(self):

@@ -20,6 +20,7 @@ async def test_an_endless_timeout_around_a_wait_does_not_fire(ff, sim, seconds):
     assert await (await ff.submit(order)).result() == "slept"
 
 
+@pytest.mark.slow
 async def test_a_timeout_after_one_around_a_finished_run_fires_in_time(ff, sim):
     @ff.handler
     async def job(task: Task, seconds: int):
@@ -41,6 +42,7 @@ async def test_a_timeout_after_one_around_a_finished_run_fires_in_time(ff, sim):
     assert await (await ff.submit(collect)).result() == ["result", "timeout"]
 
 
+@pytest.mark.slow
 async def test_a_timeout_does_not_take_the_deadline_of_a_later_one(ff, sim):
     @ff.handler
     async def job():

@@ -155,6 +155,7 @@ async def test_a_deadline_that_has_passed_by_the_re_run_does_not_cut_finished_st
     assert did == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("after", "heard"), [(0.5, ["in time", "next"]), (2, [None, "in time"])])
 async def test_a_late_worker_delivers_the_earlier_of_signal_and_timeout_and_loses_no_signal(
     ff, sim, after, heard
@@ -176,6 +177,7 @@ async def test_a_late_worker_delivers_the_earlier_of_signal_and_timeout_and_lose
     assert await run.result() == heard
 
 
+@pytest.mark.slow
 async def test_a_published_waitpoint_keeps_an_answer_that_came_after_the_timeout(ff, sim):
     @ff.handler
     async def order(task: Task):
@@ -229,6 +231,7 @@ async def test_a_retry_after_a_timeout_waits_again(ff, sim, retried, wait):
     assert await run.state() == "failed"
 
 
+@pytest.mark.slow
 async def test_a_timeout_that_was_handled_stays_one_in_the_retry(ff, sim, did):
     @ff.handler(retries=1)
     async def order(task: Task):
@@ -263,6 +266,7 @@ async def test_the_timers_of_background_tasks_do_not_wake_a_waiting_handler(ff, 
     assert did == ["run"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("beside", ["race", "asyncio.wait", "timeout"])
 @pytest.mark.parametrize("was_answered", [False, True])
 async def test_a_fork_asks_an_approval_again_with_all_its_time(ff, sim, beside, was_answered):
@@ -313,6 +317,7 @@ async def test_a_timeout_that_was_met_does_not_fire_while_a_re_run_awaits_a_thre
     assert did == ["ship"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [True, False])
 async def test_a_timeout_without_effect_does_not_fire_for_the_next_one(ff, sim, is_cancelled):
     @ff.handler
@@ -342,6 +347,7 @@ async def test_a_callback_comes_between_the_same_two_waits_in_every_run(ff, sim)
     assert await (await ff.submit(poll)).result() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("added", ["note", "step", "timeout"])
 async def test_a_timeout_stays_fired_when_a_deployment_adds_calls_before_it(sim, did, added):
     def order_with(addition):
@@ -368,6 +374,7 @@ async def test_a_timeout_stays_fired_when_a_deployment_adds_calls_before_it(sim,
     assert did == ["ship", "refund"]
 
 
+@pytest.mark.slow
 async def test_a_rollback_finds_a_compensation_that_was_registered_after_a_timeout(ff, sim, did):
     @ff.handler(retries=1)
     async def order(task: Task):
@@ -424,6 +431,7 @@ async def test_children_are_cancelled_with_the_call_that_waits_for_them(ff, sim,
     assert did == []
 
 
+@pytest.mark.slow
 async def test_a_retry_after_such_a_timeout_continues_the_child(ff, sim, did):
     @ff.handler
     async def ship(task: Task):

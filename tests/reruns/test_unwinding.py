@@ -237,6 +237,7 @@ async def test_a_loop_that_takes_interrupts_for_results_ends(ending, how, monkey
     await until(lambda: all(task.done() for task in tasks))
 
 
+@pytest.mark.slow
 async def test_cleanup_code_runs_to_its_end(ending, did, monkeypatch):
     monkeypatch.setattr(unwinding, "AWAITED_S", 60)
     monkeypatch.setattr("flowfabric.worker.worker.HAND_OVER_S", 60)

@@ -184,6 +184,7 @@ async def test_no_route_shows_a_secret_that_an_earlier_release_has_stored(ff, si
         assert any("marker" in text for key, text in seen.items() if key.startswith(start)), start
 
 
+@pytest.mark.slow
 def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
     values = {"continuation_metadata_pointer", "cursor", "description", "full_name", "lineage"}
     values |= {"payload", "question", "settings", "default", "prefix", "suffix"}
@@ -203,6 +204,7 @@ def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
     assert names - diagnostics.STORED == values | masked_by_the_worker
 
 
+@pytest.mark.slow
 @everywhere
 async def test_ordinary_text_and_all_values_are_unchanged(ff, sim):
     text = "\n".join(ORDINARY)

@@ -96,6 +96,7 @@ async def test_a_stored_input_is_read_and_exported_with_its_digits(client, value
         assert (in_csv if name == "csv" else value) in exported.text, name
 
 
+@pytest.mark.slow
 @everywhere
 async def test_results_steps_notes_and_frames_are_read_with_their_digits(client, ff, sim):
     @ff.handler
@@ -148,6 +149,7 @@ async def test_a_signal_keeps_its_digits(post, ff, sim, through):
     assert await run.result() == decimals(NUMBERS)
 
 
+@pytest.mark.slow
 async def test_an_answer_is_recorded_and_listed_with_its_digits(client, post, ff, sim):
     @ff.handler
     async def ask(task: Task):

@@ -66,6 +66,7 @@ async def test_a_run_with_masked_data_is_not_checked(ff, sim, *, value, step, re
     assert (await check(ff, sim, run, Role.WORKER, records=True)).journal.entries
 
 
+@pytest.mark.slow
 async def test_a_run_whose_own_data_has_asterisks_is_checked(ff, sim):
     run = await begin(register(ff, "open pwd=***", "***"), sim, {"user": "***"})
     assert await check(ff, sim, run, Role.READ) is None

@@ -71,6 +71,7 @@ def test_editing_one_field_leaves_the_text_of_all_others_unchanged(part):
         assert edited == current.replace(b'"edited":1', b'"edited":2')
 
 
+@pytest.mark.slow
 def test_any_text_gives_json_or_an_error_for_its_field():
     draw = random.Random(1)
     texts = [

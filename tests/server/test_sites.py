@@ -115,6 +115,7 @@ def below(prefix, how, engine):
     return proxy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "how"),
     [("/a/ff", "mounted"), ("/a/ff", "removed"), ("/ui", "removed"), ("/ff", "passed on"), ("/ff", "header")],

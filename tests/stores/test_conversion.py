@@ -193,6 +193,7 @@ def test_short_names_never_change():
     assert stored & set(ascii_letters) == WHOLE_NAMES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [2, 3])
 @pytest.mark.parametrize(
     "make",

@@ -46,6 +46,7 @@ def test_the_migrations_of_earlier_formats_keep_their_checksums():
     assert postgres_schema.MIGRATIONS[9].checksum.startswith("a2de2ab8bbd04f36")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_work_in_an_earlier_store_continues(kind, tmp_path, store_format):
     url = url_of(kind, tmp_path)

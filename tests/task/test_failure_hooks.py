@@ -77,6 +77,7 @@ async def test_the_hook_runs_once_for_every_kind_of_ending(ff, simulating):
     assert [failure.reason for failure in seen if failure.state == "cancelled"] == ["unwanted"]
 
 
+@pytest.mark.slow
 async def test_the_hook_runs_after_the_last_retry_and_the_rollback(ff, sim):
     events = []
 
@@ -154,6 +155,7 @@ async def test_the_arguments_of_a_bound_call_arrive_as_a_dict(ff, sim):
     assert [failure.input for failure in seen] == [{"a": 1, "b": 2}]
 
 
+@pytest.mark.slow
 async def test_the_hook_inherits_tags_but_no_budget_lock_quota_deadline_or_schedule(ff, sim):
     seen = []
 
@@ -244,6 +246,7 @@ def test_the_sync_api_has_hooks():
     assert seen == [7]
 
 
+@pytest.mark.slow
 async def test_a_hook_is_given_over_http_and_linked_on_the_page(ff, sim):
     _, seen = hooked(ff)
     ff.handler(export)
@@ -298,6 +301,7 @@ async def test_an_input_of_an_earlier_release_is_still_a_failure(ff, sim):
     assert (seen[0].generation, seen[0].ended_at, seen[0].superseded_by) == (None, None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [False, True], ids=["prompt", "late"])
 @pytest.mark.parametrize("sequel", ["superseded", "replayed", "submitted again", "nothing"])
 async def test_the_manuals_hook_overwrites_no_newer_success(ff, sim, sequel, is_late):

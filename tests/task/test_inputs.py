@@ -77,6 +77,7 @@ async def test_a_handler_reads_the_results_of_its_upstreams(app: FlowFabric) -> 
             assert await until(result) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_handled", "expected"), [(False, 2), (True, 1)])
 async def test_failed_tries_fix_the_inputs_only_if_the_failure_was_handled(ff, sim, is_handled, expected):
     price = 1

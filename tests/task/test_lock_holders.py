@@ -48,6 +48,7 @@ async def test_a_cancelled_holder_keeps_its_lock_until_its_code_stops(ff, sim, a
     assert any(first.execution_id in key for key in records) == (action != "deletion")
 
 
+@pytest.mark.slow
 async def test_a_replayed_child_that_holds_its_lock_does_not_wait_for_its_siblings(ff, sim):
     outages = ["the mirror is down"]
 

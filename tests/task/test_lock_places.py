@@ -52,6 +52,7 @@ async def test_three_runs_hold_the_lock_through_their_waits_and_the_rest_enter_i
         assert await holders(ff, sim, runs) == [5, 6, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("places", "first", "cancelled", "then"),
     [
@@ -72,6 +73,7 @@ async def test_the_first_waiter_enters_if_it_and_every_holder_allow(
     assert await holders(ff, sim, runs) == then
 
 
+@pytest.mark.slow
 @everywhere
 async def test_the_end_of_a_sole_holder_fills_all_places(ff, sim):
     handler = ff.handler(lock=LOCK, places=90)(export)

@@ -93,6 +93,7 @@ async def test_tags_keys_creators_and_spellings_do_not_separate_submissions(ff, 
     assert (await stranger(ff)("echo", [4])).duplicate
 
 
+@pytest.mark.slow
 @exact_instants
 @pytest.mark.parametrize("offset", range(5))
 async def test_items_with_similar_start_times_share_a_batch_and_none_starts_early(ff, sim, offset):
@@ -131,6 +132,7 @@ async def test_a_debounced_input_has_its_own_start_time_and_overtakes_no_older_r
     assert since(began, starts) == [([1], 5), ([2], 60), ([4], 60), ([6], 162)]
 
 
+@pytest.mark.slow
 @both
 async def test_only_similar_deadlines_share_a_run_which_has_the_earliest(ff, sim, overlap):
     @ff.handler(lock="a", overlap=overlap)
@@ -145,6 +147,7 @@ async def test_only_similar_deadlines_share_a_run_which_has_the_earliest(ff, sim
     assert await first.state() == "expired"
 
 
+@pytest.mark.slow
 async def test_relative_deadlines_share_a_batch_behind_a_busy_lock_for_half_their_time(ff, sim):
     @ff.handler(lock="a", overlap=Batch(9, within=1))
     async def slow(task: Task, items: list) -> None:
@@ -164,6 +167,7 @@ async def test_an_item_does_not_postpone_a_batch_beyond_its_deadline(ff, sim):
     assert [await run.result() for run in runs] == [[60], [63]]
 
 
+@pytest.mark.slow
 @everywhere
 @both
 async def test_a_run_its_fork_and_its_hook_are_found_by_the_tags_of_every_submission(ff, simulating, overlap):
@@ -203,6 +207,7 @@ async def test_too_many_tags_open_the_next_run(ff, sim, monkeypatch, overlap, bo
     assert [run.duplicate for run in runs] == [False, True, True, True, False, True]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("overlap", [Batch(9, within=5), "skip"], ids=["batch", "skip"])
 async def test_each_key_keeps_its_own_window(ff, simulating, overlap):
@@ -304,6 +309,7 @@ async def test_a_run_of_format_3_takes_compatible_submissions(
     assert await second.result() == ([1, 2] if is_merged and isinstance(overlap, Batch) else [2])
 
 
+@pytest.mark.slow
 async def test_a_late_item_keeps_half_of_the_time_that_its_handlers_deadline_gives(ff, sim):
     @ff.handler(lock="a")
     async def hold(task: Task) -> None:
@@ -319,6 +325,7 @@ async def test_a_late_item_keeps_half_of_the_time_that_its_handlers_deadline_giv
     assert await runs[2].result() == [2]
 
 
+@pytest.mark.slow
 async def test_the_last_debounced_input_keeps_half_of_the_time_that_its_handlers_deadline_gives(ff, sim):
     @ff.handler(lock="a", overlap=Debounce(15), deadline=100)
     async def save(task: Task, number: int) -> int:

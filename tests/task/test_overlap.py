@@ -82,6 +82,7 @@ async def test_concurrent_submissions_that_skip_make_one_run(ff, simulating):
         assert sum(not run.duplicate for run in runs) == 1
 
 
+@pytest.mark.slow
 @everywhere
 async def test_cancel_ends_every_open_run_and_begins_after_their_rollback(ff, simulating):
     log = []
@@ -220,6 +221,7 @@ async def test_merged_submitters_share_the_first_ones_tags_and_the_outcome(ff, s
     assert not (await ff.submit(refuse, ["d"])).duplicate
 
 
+@pytest.mark.slow
 @everywhere
 async def test_items_that_race_with_the_claim_are_handled_exactly_once(ff, simulating):
     handled = []
@@ -257,6 +259,7 @@ async def test_the_input_of_a_run_that_waits_for_a_retry_never_changes(ff, sim, 
     assert seen == [[1], [1], [2]]
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_repeated_idempotency_key_counts_once_and_finds_the_shared_run(ff, simulating):
     batcher = ff.handler(lock="embed", overlap=Batch(9, within=5))(embed)
@@ -273,6 +276,7 @@ async def test_a_repeated_idempotency_key_counts_once_and_finds_the_shared_run(f
         assert await (await ff.submit(batcher, ["b"], idempotency_key="b")).result() == ["b"]
 
 
+@pytest.mark.slow
 async def test_children_members_and_schedules_only_queue(ff, sim):
     single = ff.handler(lock="a", overlap="skip")(slow)
 
@@ -293,6 +297,7 @@ async def test_children_members_and_schedules_only_queue(ff, sim):
         await ff.create_schedule("often", Every(10), single, overlap="skip")
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_submitter_without_the_handler_uses_the_declaration_or_its_own_options(ff, simulating):
     ff.handler(lock="embed", overlap=Batch(9, within=5))(embed)
@@ -463,6 +468,7 @@ async def test_a_submissions_lock_function_that_returns_none_leaves_the_handlers
     assert await results(runs) == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", ["skip", Debounce(5), Batch(9, within=5)], ids=str)
 async def test_a_detached_child_is_retained_until_all_its_submitters_have_ended(ff, sim, overlap):
     @ff.handler(lock="a", overlap=overlap)

@@ -42,6 +42,7 @@ async def test_calls_beyond_the_limit_wait_and_a_cancelled_one_never_starts():
     assert sorted(started) == [0, 1, 3]
 
 
+@pytest.mark.slow
 async def test_an_idle_thread_ends_and_is_replaced(monkeypatch):
     monkeypatch.setattr(threads, "IDLE_S", 0)
     pool = ThreadPool("test", 1)

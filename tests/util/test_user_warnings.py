@@ -58,6 +58,7 @@ def test_each_simulation_starts_with_nothing_remembered():
         assert len(sim.warnings) == 1
 
 
+@pytest.mark.slow
 async def test_an_app_silences_only_its_own_workers_warnings(caplog):
     quiet, other = app(ignore_warnings=["value_changed"]), app()
     for ff, count in ((quiet, 0), (other, 1)):
@@ -96,6 +97,7 @@ def test_the_rate_and_the_memory_are_bounded(caplog, monkeypatch):
     assert caplog.messages[100:] == ["mistake 0. Correct it. 3 more were not logged. [value_changed]"]
 
 
+@pytest.mark.slow
 def test_every_code_is_used():
     files = Path(flowfabric.__file__).parent.rglob("*.py")
     source = "".join(one.read_text() for one in files if one.name != "warning_codes.py")

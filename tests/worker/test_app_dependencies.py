@@ -252,6 +252,7 @@ def cancellable_order(outages, refunds, *, scope="run", is_async=True, fails_on_
     return ff, ff.handler(order if is_async else order_in_thread)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scope", "is_async"), [("run", True), ("run", False), ("worker", True)])
 async def test_a_rollback_waits_for_a_dependency_that_fails(scope, is_async):
     outages, refunds = [], []

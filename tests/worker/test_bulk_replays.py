@@ -57,6 +57,7 @@ async def test_a_bulk_replay_runs_attached_children_only_through_their_parent(ff
     assert sorted(shop.charged) == ["detached", "plain"]
 
 
+@pytest.mark.slow
 async def test_a_child_is_replayed_in_bulk_if_its_parent_is_named(ff, sim, shop, caplog):
     named, _ = await ff.submit_many("order", ["fallback"] * 2)
     await sim.settle()
@@ -97,6 +98,7 @@ async def test_a_bulk_replay_keeps_the_order_of_a_lock(ff, sim, monkeypatch, *, 
     assert prices == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.slow
 async def test_a_bulk_replay_passes_over_its_own_replay_that_has_failed_at_once(ff, sim, shop):
     runs = await ff.submit_many("charge", ["a", "b", "c"])
     await sim.advance(HOUR)
@@ -110,6 +112,7 @@ async def test_a_bulk_replay_passes_over_its_own_replay_that_has_failed_at_once(
     assert [(await run.view()).generation for run in runs] == [1, 1, 1]
 
 
+@pytest.mark.slow
 async def test_a_bulk_replay_keeps_the_order_of_runs_that_were_submitted_together(ff, sim):
     prices = []
 

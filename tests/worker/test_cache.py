@@ -50,6 +50,7 @@ async def test_a_late_turn_reads_as_many_entries_as_an_early_one(simulating):
     assert await entries_read_by_turn(simulating, "re-run") == [1, 3, 3, 3, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["resident", "sync"])
 async def test_a_late_turn_of_a_resident_or_sync_handler_reads_as_many_entries_as_an_early_one(
     simulating, style
@@ -180,6 +181,7 @@ async def test_a_run_that_asks_to_stay_does_so_from_its_first_lease_unless_a_ste
     assert (len(starts), did) == ((2, [*range(steps), 7]) if is_lost else (1, [*range(steps)]))
 
 
+@pytest.mark.slow
 async def test_a_run_that_becomes_long_under_its_first_lease_is_re_run_once(simulating):
     ff, starts = FlowFabric(), []
 

@@ -65,6 +65,7 @@ async def test_a_value_reaches_handlers_steps_threads_and_all_that_they_submit(f
         assert await run.result() == [*["acme"] * 9, "other", "acme"]
 
 
+@pytest.mark.slow
 def test_the_sync_api_carries_values():
     ff = sync.FlowFabric("memory://", carry=CARRY)
     child = ff.handler(current)
@@ -80,6 +81,7 @@ def test_the_sync_api_carries_values():
         assert [run.result() for run in ff.submit_many(child, [None])] == ["acme"]
 
 
+@pytest.mark.slow
 async def test_a_compensation_and_a_fork_see_the_value(ff, sim):
     seen = []
 

@@ -65,6 +65,7 @@ async def test_a_suspect_waits_for_its_neighbours_and_lets_none_begin() -> None:
     assert told == ["neighbour", "alone", "over", "neighbour"]
 
 
+@pytest.mark.slow
 async def test_if_others_take_too_long_it_is_given_back_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(isolation, "PATIENCE_S", 0.05)
     async with FlowFabric("memory://") as app:

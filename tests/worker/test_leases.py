@@ -54,6 +54,7 @@ async def test_a_handler_may_run_longer_than_its_lease(app: FlowFabric) -> None:
     assert (await record_of(app, run)).lease_epoch == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plain", [False, True], ids=["async", "sync"])
 async def test_a_revoked_lease_stops_the_handler_which_reports_nothing(app: FlowFabric, plain: bool) -> None:
     left: list[BaseException] = []
@@ -90,6 +91,7 @@ async def test_a_revoked_lease_stops_the_handler_which_reports_nothing(app: Flow
     assert record.lease.state == "revoked"
 
 
+@pytest.mark.slow
 async def test_a_cancelled_execution_stops_its_handler(app: FlowFabric) -> None:
     stopped = asyncio.Event()
 
@@ -232,6 +234,7 @@ async def test_a_store_that_fails_for_a_moment_is_not_the_handlers_failure() -> 
         assert (await record_of(app, run)).retry_count == 0
 
 
+@pytest.mark.slow
 async def test_frames_written_side_by_side_are_written_once_although_their_replies_are_lost() -> None:
     store = FaultyStore(MemoryStore())
     async with FlowFabric(store=store) as app:
@@ -352,6 +355,7 @@ async def test_an_attempt_that_takes_too_long_is_stopped_and_uses_a_retry(app: F
     assert stopped == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
 async def test_without_a_retry_left_it_expires(app: FlowFabric, limit: str) -> None:
     stopped = asyncio.Event()
@@ -373,6 +377,7 @@ async def test_without_a_retry_left_it_expires(app: FlowFabric, limit: str) -> N
     assert view.failure_reason == ("attempt_timeout" if limit == "timeout" else "execution_deadline")
 
 
+@pytest.mark.slow
 async def test_a_time_limit_needs_no_background_duties() -> None:
     app = FlowFabric("memory://")
     await app.start(scanners=False)

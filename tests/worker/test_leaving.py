@@ -97,6 +97,7 @@ async def test_cancelling_a_run_spares_the_tasks_of_its_finished_steps(ff, sim):
     assert left[0].cancel()
 
 
+@pytest.mark.slow
 async def test_a_retry_does_not_overtake_the_tasks_of_a_failed_step(ff, sim):
     seen = []
 

@@ -84,6 +84,7 @@ async def test_a_worker_that_is_stopped_first_has_reached_no_limit(app):
     assert worker.reached_limit is None
 
 
+@pytest.mark.slow
 def test_the_resident_size_grows_with_the_memory_that_is_used():
     before = limits.resident_bytes()
     used = b"x" * (64 << 20)

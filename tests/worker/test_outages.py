@@ -253,6 +253,7 @@ async def test_an_outage_takes_a_few_lines_of_the_log(caplog, monkeypatch):
     assert 1 <= len(caplog.records) <= 4, caplog.text
 
 
+@pytest.mark.slow
 async def test_a_step_that_waits_for_its_own_lock_is_held_back_instead_of_blocking_the_store(
     tmp_path, monkeypatch
 ):

@@ -60,6 +60,7 @@ async def test_runs_that_waited_for_their_lock_count_when_they_start(ff, sim, qu
     assert hours == [5, 6, 7]
 
 
+@pytest.mark.slow
 async def test_a_correction_that_gains_a_key_takes_no_start_from_runs_without_one(ff, sim):
     started = []
 
@@ -78,6 +79,7 @@ async def test_a_correction_that_gains_a_key_takes_no_start_from_runs_without_on
     assert started == [0, 7, 0]
 
 
+@pytest.mark.slow
 async def test_a_start_is_returned_although_the_next_claim_comes_before_the_release(ff, sim, monkeypatch):
     started = []
 

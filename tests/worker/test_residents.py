@@ -87,6 +87,7 @@ async def test_a_resident_handler_starts_once_across_every_kind_of_wait(simulati
         assert (len(starts), cache_of(sim)._size) == (1, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "count"),
     [
@@ -256,6 +257,7 @@ async def test_eviction_frees_the_handlers_variables_without_the_garbage_collect
             gc.enable()
 
 
+@pytest.mark.slow
 async def test_the_oldest_resident_makes_room_and_its_journal_stays(simulating):
     ff, starts = FlowFabric(), []
     chat = chat_on(ff, starts)
@@ -419,6 +421,7 @@ async def test_a_resident_handler_is_stopped_when_its_execution_is_cancelled(sim
         assert (did, sim._worker.worker.leases) == (["working", "stopped"], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keep_journal", [True, False])
 async def test_a_replay_does_not_continue_the_cancelled_handler(simulating, keep_journal):
     ff, starts = FlowFabric(), []

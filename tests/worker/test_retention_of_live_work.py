@@ -98,6 +98,7 @@ async def late_waiter(task: Task, how: str) -> int:
     return len(await run.result())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["one", "many", "overlap", "shared", "shared overlap"])
 async def test_a_run_is_kept_until_the_handler_that_submitted_it_has_ended(sim, how):
     if "shared" in how:

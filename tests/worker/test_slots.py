@@ -151,6 +151,7 @@ async def test_too_many_waiting_handlers_raise_with_advice() -> None:
         slots.take().lend()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["plain handler", "to_thread", "timeout"])
 async def test_a_thread_keeps_its_slot_after_its_handler_has_ended(how) -> None:
     begun, may_end, seen = threading.Event(), threading.Event(), []

@@ -172,6 +172,7 @@ async def test_a_slot_is_free_as_its_handler_ends_but_only_so_many_outcomes_may_
     assert sorted(begun) == list(range(5))
 
 
+@pytest.mark.slow
 @pytest.mark.scenario("TIME-002")
 @pytest.mark.usefixtures("no_polls")
 async def test_a_delayed_execution_runs_in_time_with_all_duties_running(app: FlowFabric) -> None:
@@ -230,6 +231,7 @@ async def test_a_new_submission_wakes_an_idle_worker(app: FlowFabric) -> None:
             assert (await ended(await app.submit(quick))).public_state is PublicState.COMPLETED
 
 
+@pytest.mark.slow
 async def test_a_stopped_worker_lets_its_handlers_finish(app: FlowFabric) -> None:
     begun: list[int] = []
 

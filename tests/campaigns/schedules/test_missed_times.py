@@ -68,6 +68,7 @@ async def test_a_short_period_runs_the_times_of_the_last_minute_too(ff, sim, ove
     assert sorted(round(at * 3_600) for at in times) == list(range(first, 181, 5))
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_dropped_time_starts_no_hook_and_can_be_backfilled(ff, sim):
     alerts = []
@@ -85,6 +86,7 @@ async def test_a_dropped_time_starts_no_hook_and_can_be_backfilled(ff, sim):
     assert (times, alerts) == ([1, 4, 2, 3], [])
 
 
+@pytest.mark.slow
 async def test_all_times_are_caught_up_behind_a_shared_lock(ff, sim):
     times = [hourly(ff, name, when=Every(HOUR, catch_up="all"), lock="ledger") for name in ("bill", "pay")]
     async with workers_away(ff, sim):

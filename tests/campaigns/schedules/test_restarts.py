@@ -84,6 +84,7 @@ async def test_a_run_needs_no_worker_during_its_delay(catch_up):
     assert times == hours(3)
 
 
+@pytest.mark.slow
 async def test_a_queued_time_survives_a_later_outage():
     ff = app(times := [], lambda due: 5 * HOUR * (due == HOUR), schedule=hourly(overlap="queue"))
     async with simulate(ff, now=HALF_PAST) as sim:

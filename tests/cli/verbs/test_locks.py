@@ -25,6 +25,7 @@ def test_a_lock_is_shown_with_its_holder_and_its_queue(shell):
     assert holder in shell.out("show", waiting).partition("lock holder")[2]
 
 
+@pytest.mark.slow
 def test_all_holders_are_shown_with_the_places(shell):
     lock = "--lock", "a", "--places", "2"
     first = shell.submit("greet", 1, *lock)

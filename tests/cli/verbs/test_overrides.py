@@ -23,6 +23,7 @@ def test_an_override_is_listed_shown_and_removed(shell, *, verb, creation, chang
     assert "override" not in shell.out(verb, "show", "x")
 
 
+@pytest.mark.slow
 def test_changing_a_schedule_keeps_the_parts_that_are_left_out(shell):
     shell.out("schedule", "create", "x", "greet", "--cron", "0 6 * * *", "--tz", "Europe/Paris")
     shell.out("schedule", "change", "x", "--cron", "0 7 * * *")

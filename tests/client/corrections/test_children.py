@@ -62,6 +62,7 @@ def delivering(ff, shipped, undo=None):
     return order
 
 
+@pytest.mark.slow
 async def test_a_child_that_is_open_again_does_not_go_on_with_the_old_input(ff, sim):
     shipped = []
     run = await ff.submit(delivering(ff, shipped), "wrong")
@@ -77,6 +78,7 @@ async def test_a_child_that_is_open_again_does_not_go_on_with_the_old_input(ff, 
     assert not (await audit(sim.engine)).violations
 
 
+@pytest.mark.slow
 async def test_a_correction_is_refused_until_children_have_rolled_back(ff, sim):
     shipped = []
     run = await ff.submit(delivering(ff, shipped, int), "wrong")
@@ -96,6 +98,7 @@ async def test_a_correction_is_refused_until_children_have_rolled_back(ff, sim):
     assert shipped == ["right"]
 
 
+@pytest.mark.slow
 async def test_a_child_finishes_its_rollback_with_the_old_input_and_then_takes_the_new(ff, sim):
     shipped, is_broken = [], [True]
 

@@ -79,6 +79,7 @@ async def test_a_run_that_began_before_it_was_held_back_continues_with_its_journ
     assert await run.result() == ["5", 6, None]
 
 
+@pytest.mark.slow
 @everywhere
 async def test_the_lock_and_the_quota_key_follow_the_new_input(ff, sim):
     await ff.create_quota("per-customer", max_concurrent=1)
@@ -133,6 +134,7 @@ async def test_the_new_input_and_the_steps_pass_through_the_codec(simulating):
         assert "918273" not in repr(await dump(sim.engine.store))
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("new_keys", ["nnn", "ooo"])
 async def test_a_corrected_run_counts_in_the_window_of_its_new_key_only(ff, sim, new_keys):
@@ -175,6 +177,7 @@ async def test_an_input_is_encoded_by_the_handler_as_in_a_submission(ff, sim):
     assert await run.result() == "NoneType"
 
 
+@pytest.mark.slow
 @everywhere
 async def test_failed_children_get_the_inputs_that_a_corrected_parent_computes(ff, sim):
     @ff.handler

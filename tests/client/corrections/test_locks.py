@@ -113,6 +113,7 @@ async def test_a_lock_and_a_quota_key_need_an_input_and_a_quota(ff, sim):
         await ff.engine.execute(ReplayExecutionArgs(execution_id=run.execution_id, lock="b"))
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(
     ("reads_early", "trusts", "states"),

@@ -91,6 +91,7 @@ async def test_a_replay_reports_a_new_compensation_after_a_call_of_the_old_input
     assert all(text in message for text in (run.execution_id, "'refund'", "charge"))
 
 
+@pytest.mark.slow
 async def test_the_child_of_a_corrected_parent_reports_it(ff, sim):
     Payments(ff, "charge fail refund")
     run = await ff.submit("order", 5_000)

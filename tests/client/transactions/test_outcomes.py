@@ -87,6 +87,7 @@ async def test_a_delay_counts_from_the_submission(party: Party) -> None:
     assert await run.state() is PublicState.DELAYED
 
 
+@pytest.mark.slow
 async def test_many_are_submitted_together(party: Party) -> None:
     await party.begin()
     runs = await party.submit_many("double", list(range(300)))
@@ -191,6 +192,7 @@ async def test_an_input_without_a_json_form_is_refused_and_the_transaction_goes_
     assert await party.orders() == [7]
 
 
+@pytest.mark.slow
 async def test_a_flow_is_submitted_by_the_commit(app: FlowFabric, party: Party) -> None:
     flow = app.flow("doubled")
     flow.add("double", 7, after=flow.add("double", 1, name="first"), name="second")

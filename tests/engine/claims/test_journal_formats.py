@@ -239,6 +239,7 @@ async def test_workers_of_one_format_keep_all_executions_of_a_kind_in_one_queue(
     assert eligible_scope(await bed.execution(begun)) == eligible_scope(await bed.execution(new))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_journals_keep_their_order_when_they_leave_an_older_workers_queue(kind, tmp_path):
     async with Bed(store_for(url_of(kind, tmp_path))) as bed:
@@ -249,6 +250,7 @@ async def test_journals_keep_their_order_when_they_leave_an_older_workers_queue(
         await bed.check()
 
 
+@pytest.mark.slow
 async def test_many_later_journals_leave_an_older_workers_queue_a_page_at_a_time(bed, monkeypatch):
     monkeypatch.setattr(leases, "PAGE_ROWS", 8)
     monkeypatch.setattr(leases, "PAGES_MAX", 3)

@@ -3,6 +3,8 @@
 import random
 from itertools import pairwise
 
+import pytest
+
 from flowfabric.engine.cache import RecordCache
 from flowfabric.engine.claims import planner
 from flowfabric.stores.memory import MemoryStore
@@ -29,6 +31,7 @@ def test_the_most_urgent_is_never_further_away_than_the_second_claim():
     assert all("0" in pair for pair in pairwise(chosen))
 
 
+@pytest.mark.slow
 def test_each_of_n_lanes_gets_one_of_any_2n_claims():
     lanes = 7
     for seed in range(20):

@@ -69,6 +69,7 @@ async def test_a_failed_flow_is_kept_for_the_failed_period(ff, sim, expired):
         assert await ff.runs().count() == left
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("week", [1, 2])
 async def test_concurrent_submissions_make_one_flow_that_shares_nothing(ff, sim, expired, step_keys, week):
@@ -94,6 +95,7 @@ async def test_a_key_holds_for_a_day_and_for_the_ordinary_period(ff, sim, days, 
         await submit(ff, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["replay", "fork"])
 async def test_a_flow_that_is_used_again_has_its_key_until_a_period_after_that(ff, sim, expired, use):
     await ff.pause_lane("default")
@@ -169,6 +171,7 @@ async def test_a_repeated_submission_finishes_an_interrupted_replacement(ff, exp
     assert not (await submit(ff, 2)).duplicate
 
 
+@pytest.mark.slow
 async def test_a_handler_replaces_a_flow(ff, simulating, step_keys):
     @ff.handler
     async def weekly(task: Task) -> None:

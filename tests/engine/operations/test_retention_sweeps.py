@@ -149,6 +149,7 @@ async def test_work_is_kept_for_its_longest_hold(ff, sim, *, trim, shape, retent
         assert await ff.runs().count() == left
 
 
+@pytest.mark.slow
 async def test_runs_that_others_keep_do_not_use_up_the_limit_of_a_pass(ff, sim):
     for _ in range(4):
         await fail(ff, sim, "submitter")

@@ -110,6 +110,7 @@ async def test_the_window_of_a_key_begins_when_its_work_has_ended(bed):
         assert await bed.create(**asked) != first
 
 
+@pytest.mark.slow
 async def test_work_that_waits_for_a_year_is_looked_at_a_few_times(bed):
     """Nobody writes to keep a key bound: what binds it is that its execution has not ended."""
     await bed.create(idempotency_key="once", policy=ExecutionPolicy(dedup_window_ms=1_000))

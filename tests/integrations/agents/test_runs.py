@@ -250,6 +250,7 @@ async def test_an_agent_in_the_event_loop_of_a_plain_tool_is_a_part_of_that_step
     assert await (await ff.submit(work)).result() == "A"
 
 
+@pytest.mark.slow
 async def test_the_connection_of_a_toolset_keeps_no_waiting_handler_on_its_worker(ff, sim):
     class Connected(WrapperToolset):
         async def __aenter__(self):

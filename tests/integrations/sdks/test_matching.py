@@ -74,6 +74,7 @@ async def test_requests_to_several_addresses_may_change_their_order(two_runs):
     assert await two_runs(requests, requests[::-1]) == (requests[::-1], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["POST http://other.test/1/charges", "POST /2/charges"])
 async def test_an_effect_is_not_repeated_at_another_address(two_runs, other):
     assert "Restore the address" in await two_runs(["POST /1/charges"], [other])

@@ -59,6 +59,7 @@ async def test_the_wrong_example_goes_wrong_and_the_right_one_passes_a_strict_te
     assert await effects_of(rule, "right", strict=True) == (right, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rule", "effects"), [(1, "mail 1"), (2, "charge 100")])
 async def test_a_strict_app_stops_the_wrong_example_before_its_wrong_effect(rule, effects):
     assert await effects_of(rule, "wrong", strict=True) == (effects, 1)

@@ -38,6 +38,7 @@ def test_a_page_of_rules_has_an_example_before_its_first_section(page):
     assert FENCE.search(visible(page).partition("\n## ")[0])
 
 
+@pytest.mark.slow
 def test_only_the_upgrade_page_speaks_of_earlier_releases():
     pages = [ROOT / "README.md", *GUIDES, *WRITTEN]
     assert [page for page in pages if EARLIER_RELEASES.search(visible(page))] == [REFERENCE / "upgrading.md"]

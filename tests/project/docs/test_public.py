@@ -75,6 +75,7 @@ def test_the_use_of_an_internal_name_is_seen(code):
     assert list(internals_used(code))
 
 
+@pytest.mark.slow
 def test_every_listed_module_can_be_imported():
     for module in {*PUBLIC, *MOVED} - JOURNALS_ONLY:
         import_module(module)

@@ -74,6 +74,7 @@ def test_every_operation_is_tested() -> None:
         assert {command.__name__, operation_name(command)} & named, command
 
 
+@pytest.mark.slow
 def test_every_test_that_stands_for_an_invariant_is_there() -> None:
     page = (ROOT / "tests" / "project" / "invariants.md").read_text(encoding="utf-8")
     folders = [ROOT / "tests", ROOT / "src" / "flowfabric" / "testing" / "conformance"]

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import pytest
 import yaml
 
 from tests.project.tree import ROOT
@@ -27,6 +28,7 @@ def test_every_page_is_in_the_navigation_once():
     assert sorted(f"docs/{page}" for page in listed) == DOCS
 
 
+@pytest.mark.slow
 def test_the_hook_adds_every_outside_page_of_the_navigation():
     added = {site_hook.site_path(path) for path in site_hook.linked_outside(DOCS)}
     assert {page for page in pages_in(CONFIG["nav"]) if page.startswith(site_hook.OUTSIDE)} <= added

@@ -148,6 +148,7 @@ async def test_a_search_tries_the_id_the_key_a_tag_and_then_the_reason(client, r
     assert "reason=" in (await client.get("/ui/search", params={"q": "plan=gold"})).headers["location"]
 
 
+@pytest.mark.slow
 async def test_a_search_for_a_tag_drops_an_earlier_term_only_if_it_found_nothing(client, ran):
     await ran("send", Letter("x"), tags={"customer": "acme"})
     await ran("send", Letter("1"), tags={"customer": "globex"})
@@ -209,6 +210,7 @@ async def test_every_page_has_one_search_box(client, ran):
 # Steps, children and logs
 
 
+@pytest.mark.slow
 async def test_the_slowest_steps_come_first_and_tags_are_no_step(client, ff, sim, ran):
     @ff.handler
     async def crawl(task: Task):
@@ -270,6 +272,7 @@ async def test_an_execution_without_logs_says_how_to_get_them(client, ran):
     assert "logging.getLogger" in text(await read(client, address_of(await ran("wait"))), "logs")
 
 
+@pytest.mark.slow
 async def test_a_wrong_parameter_gets_a_page_that_says_so(client, ran):
     run = address_of(await ran("wait"))
     for address in (
@@ -362,6 +365,7 @@ async def test_a_held_back_execution_continues_once_with_a_corrected_input(clien
     assert (calls, await run.state()) == ([4], "completed")
 
 
+@pytest.mark.slow
 async def test_a_correction_is_told_to_name_its_lock_and_may_trust_the_journal(client, ff, sim, calls):
     @ff.handler
     async def book(task: Task, account: str, cents: int):
@@ -421,6 +425,7 @@ class TestWithoutFields:
 # Kinds, costs and downloads
 
 
+@pytest.mark.slow
 async def test_the_kind_that_got_slower_is_named_and_comes_first(client, ff, sim, ran):
     @ff.handler
     async def render(length_ms: int):
@@ -440,6 +445,7 @@ async def test_the_kind_that_got_slower_is_named_and_comes_first(client, ff, sim
     assert text(await read(client, failed)).startswith("1 run failed")
 
 
+@pytest.mark.slow
 @everywhere
 async def test_partial_costs_say_so_and_continue_to_the_exact_sums(client, ran, monkeypatch):
     monkeypatch.setattr("flowfabric.engine.operations.costs.RUNS_PER_CALL", 3)
@@ -482,6 +488,7 @@ async def test_a_download_has_the_listed_executions_of_the_readers_namespace(cli
 # Deleting
 
 
+@pytest.mark.slow
 @everywhere
 async def test_deleting_an_execution_counts_warns_and_leads_to_the_list(client, engine, ran):
     run, other = await ran("send_all", ["1", "2"]), await ran("send", Letter("1"))
@@ -519,6 +526,7 @@ async def test_deleting_a_merged_run_warns_of_the_other_submissions(client, ff, 
     assert "other submitters" in text(await read(client, f"{address_of(run)}/delete"))
 
 
+@pytest.mark.slow
 async def test_a_refusal_links_to_the_open_execution_the_parent_or_the_flow(client, ff, sim, ran):
     parent = await ran("send_all", ["1"])
     [child] = await stored(sim.engine) - {parent.execution_id}
@@ -542,6 +550,7 @@ async def test_a_refusal_links_to_the_open_execution_the_parent_or_the_flow(clie
     assert len(await stored(sim.engine)) == 3
 
 
+@pytest.mark.slow
 @everywhere
 async def test_deleting_by_filter_keeps_open_and_later_executions(client, sim, ran):
     acme = {"tags": {"customer": "acme"}}

@@ -159,6 +159,7 @@ async def test_a_wait_names_what_it_waits_for_and_keeps_its_length_once_it_is_ov
     assert 'Payload { "cents": 1 }' in (await visit(page["Signal"].select)).selection
 
 
+@pytest.mark.slow
 async def test_concurrent_waits_keep_their_own_starts_and_timeouts(start, visit, sim):
     async def both(task: Task):
         async def later():
@@ -267,6 +268,7 @@ async def test_steps_of_one_name_have_their_own_logs_results_and_costs(start, vi
     )
 
 
+@pytest.mark.slow
 async def test_branches_nested_steps_and_the_rollback_are_rows_below_rows(start, visit, tick):
     async def trip(task: Task):
         turn = asyncio.Lock()
@@ -349,6 +351,7 @@ async def test_a_fresh_replay_shows_none_of_the_old_calls(start, visit, sim):
 # Children
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_child_is_one_row_that_unfolds_into_its_timeline(start, visit, sim):
     async def ship(task: Task):
@@ -444,6 +447,7 @@ async def test_a_journal_beyond_the_bound_says_so_and_leads_to_its_earlier_calls
     assert "log in" in (await visit(page.link("Show the calls before"))).rows
 
 
+@pytest.mark.slow
 async def test_many_calls_with_different_names_are_one_row(start, visit, tick):
     async def greet(task: Task):
         for number in range(70):
@@ -522,6 +526,7 @@ async def test_a_step_has_one_row_under_the_name_that_its_user_chose(start, visi
     assert [row.strip() for row in page.rows].count(name) == 1, page.rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("approved", "verb"), [(True, "approved"), (False, "refused")])
 @pytest.mark.parametrize("way", ["name", "link"])
 async def test_a_decision_reads_the_same_however_it_was_given(

@@ -106,6 +106,7 @@ async def test_a_link_refuses_an_ambiguous_amount_and_reads_a_comma(client, ff, 
     assert (paid, response.json()["recorded"]) == (["4.50"], "Recorded: Amount 4.50")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "changes", "message"),
     [
@@ -163,6 +164,7 @@ async def test_a_quotas_dialog_keeps_a_limit_that_somebody_else_has_changed(clie
     assert (limits.max_concurrent, limits.max_requests_per_window) == (1, 50)
 
 
+@pytest.mark.slow
 async def test_a_budgets_dialog_keeps_limits_that_somebody_else_has_changed_or_added(client, ff):
     budget = await ff.create_budget("llm", hard={"tokens": 5, "cents": 900})
     form = await open_form(client, f"/ui/budgets/{budget.budget_id}/limits")

@@ -385,6 +385,7 @@ async def take_time(task, pause):
             await task.step("weigh", int)
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("change", ["removed compensation", "removed in a member", "note in a sibling"])
 @pytest.mark.parametrize("pause", ["sleep", "steps", "signal"])
@@ -468,6 +469,7 @@ async def test_a_note_is_not_passed_for_a_compensation_that_was_stored_before_it
     assert (view.failure_category, done) == ("", ["packed"])
 
 
+@pytest.mark.slow
 @everywhere
 async def test_every_branch_before_an_unreached_compensation_passes_its_note(simulating):
     freed = []
@@ -495,6 +497,7 @@ async def test_every_branch_before_an_unreached_compensation_passes_its_note(sim
     assert (await undone_after_a_deployment(simulating, body), freed) == (["refund"], ["a", "b"])
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("place", ["before a group", "in a producer", "beside a background call"])
 async def test_a_later_call_beside_an_added_note_hides_no_recorded_step(simulating, place):

@@ -192,6 +192,7 @@ async def test_a_waitpoint_expires_during_a_wait(ff, sim, timeout) -> None:
     assert await run.result() == "yes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["handler", "step", "branch"])
 async def test_a_waitpoint_reports_its_expiry_as_a_timeout_only_once(ff, sim, place) -> None:
     @ff.handler
@@ -268,6 +269,7 @@ async def test_a_waitpoint_without_an_expiry_lasts_as_long_as_its_wait(ff, sim) 
     assert await run.result() == "yes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 async def test_a_replay_starts_the_lifetime_of_a_waitpoint_again(ff, sim, is_cancelled) -> None:
     mailed: list[PublishedWaitpoint] = []
@@ -303,6 +305,7 @@ def asking_app(text: str):
     return app, review
 
 
+@pytest.mark.slow
 async def test_a_changed_question_expires_with_its_published_waitpoint() -> None:
     app, review = asking_app("Pay 5?")
     async with simulate(app) as sim:

@@ -117,6 +117,7 @@ async def test_an_answer_counts_while_others_are_still_being_notified(ff, sim):
     assert await run.result() == [True, "ada"]
 
 
+@pytest.mark.slow
 async def test_reminders_and_the_escalation_count_from_the_question(ask):
     mails = Mails()
     times = {"remind_every": DAY, "escalate_after": 36 * HOUR, "timeout": 3 * DAY}

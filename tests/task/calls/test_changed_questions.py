@@ -148,6 +148,7 @@ async def test_a_changed_question_that_is_open_is_closed_and_its_answer_dropped(
     await run.result()
 
 
+@pytest.mark.slow
 async def test_the_id_of_a_withdrawn_question_answers_nothing(shop, sim):
     async def body(shop, task, price):
         await task.gather(shop.ask(task, shop.wording(price)), task.sleep(60))
@@ -220,6 +221,7 @@ async def test_such_a_retry_asks_only_the_last_round_of_a_loop_again(shop, sim):
     assert shop.paid == [100, 101]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wording", ["Pay {}?", "May we pay {}?"])
 async def test_an_earlier_deployment_does_not_excuse_a_question_that_a_retry_changes(shop, sim, wording):
     shop.error = ConnectionError()
@@ -233,6 +235,7 @@ async def test_an_earlier_deployment_does_not_excuse_a_question_that_a_retry_cha
     assert await shop.answer() == wording.format(200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", [with_a_step_between, in_branches])
 async def test_a_question_that_differs_in_every_run_is_asked_once(shop, sim, body):
     numbers = itertools.count()
@@ -244,6 +247,7 @@ async def test_a_question_that_differs_in_every_run_is_asked_once(shop, sim, bod
     assert shop.paid == [100]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_deployed", "times"), [(False, 2), (True, 4)])
 async def test_a_question_with_the_time_is_not_asked_for_ever(shop, sim, is_deployed, times):
     shop.wording = lambda price: f"Pay {price} at {sim.now:%H:%M}?"
@@ -280,6 +284,7 @@ async def test_a_dry_run_goes_past_an_answered_question(shop, ff):
     assert "'log' was recorded" in finding.reason
 
 
+@pytest.mark.slow
 async def test_another_try_of_a_step_asks_its_own_question(shop):
     async def attempt(task):
         await plainly(shop, task, shop.price)

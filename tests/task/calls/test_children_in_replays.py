@@ -131,6 +131,7 @@ async def test_a_child_that_a_client_has_cancelled_stays_cancelled(shop, how, is
     assert (await run.state(), shop.did) == ("completed", ["ship"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 40])
 async def test_a_fork_gets_the_unread_signals_and_the_original_keeps_them(shop, count):
     run = await failed_with_unread_signals(shop, count)
@@ -170,6 +171,7 @@ async def test_a_losing_branch_does_not_start_its_child_again(shop, how, group, 
     assert (await run.state(), shop.did) == ("completed", ["ship"])
 
 
+@pytest.mark.slow
 async def test_a_replay_continues_what_a_completed_member_of_a_failed_map_has_submitted(shop):
     mail = shop.mail("mail")
 
@@ -234,6 +236,7 @@ async def test_a_replay_continues_more_children_than_one_commit_takes(shop, monk
     assert shop.did == ["ship"] + ["mail"] * 50
 
 
+@pytest.mark.slow
 async def test_a_child_of_a_recorded_step_continues_after_its_rollback(shop):
     async def hold(task):
         await task.on_rollback("release", task.sleep, HOUR)

@@ -47,6 +47,7 @@ async def test_a_retry_that_fails_for_good_undoes_the_other_items_in_reverse(ff,
     assert len(passes) == (5 if disturbance == "none" else 7)
 
 
+@pytest.mark.slow
 async def test_a_success_runs_the_on_end_of_each_failed_attempt_with_its_number(ff, sim):
     steps, closed = {name: failing(ConnectionError()) for name in ("load", "swap")}, []
 
@@ -78,6 +79,7 @@ async def test_an_attempt_that_chose_its_path_by_its_number_is_undone(ff, sim):
     assert undone == ["post", "courier"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["fork", "other team", "same team"])
 async def test_a_fork_or_a_corrected_input_never_gives_it_other_arguments(ff, sim, way):
     load, closed = failing(ConnectionError()), []

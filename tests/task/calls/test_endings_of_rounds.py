@@ -122,6 +122,7 @@ async def failed_account(ff, sim, endings, *, register="on_end", is_first=True, 
     return run
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_trusted_replay_keeps_the_signals_and_repeats_the_opening_on_end(ff, sim):
     run = await failed_account(ff, sim, endings := {})
@@ -137,6 +138,7 @@ async def test_a_trusted_replay_keeps_the_signals_and_repeats_the_opening_on_end
     assert (list(endings.values()), sim.warnings) == (["failed", "cancelled", "completed"], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", [{"register": "on_rollback"}, {"is_first": False}, {"deposits": 0}])
 async def test_that_replay_is_refused_after_other_compensations_or_without_signals(ff, sim, variant):
     run = await failed_account(ff, sim, {}, **variant)

@@ -99,6 +99,7 @@ async def test_a_returned_exception_is_not_brought_about_again_while_others_wait
     assert calls == ["a"]
 
 
+@pytest.mark.slow
 async def test_a_quorum_fails_with_all_failures_as_soon_as_too_few_are_left(ff, calls):
     @ff.handler
     async def handler(task: Task):
@@ -314,6 +315,7 @@ async def test_branches_of_a_plain_handler_run_in_threads_and_wait_without_a_wor
     assert sorted(calls) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["map", "gather", "quorum"])
 async def test_a_failed_group_lets_running_steps_finish_and_starts_no_other(ff, calls, group):
     has_failed = asyncio.Event()

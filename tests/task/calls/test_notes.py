@@ -94,6 +94,7 @@ async def test_every_cursor_leads_to_the_later_frames_once_also_across_attempts(
     assert frames == []
 
 
+@pytest.mark.slow
 async def test_removed_frames_are_an_error_for_a_resuming_follower_but_not_for_a_new_one(ff, sim):
     @ff.handler(max_frames=2)
     async def report(task: Task):
@@ -175,6 +176,7 @@ async def test_a_follower_gets_a_note_that_changes_from_zero_to_false(ff, sim):
     assert repr([note["value"] for note in notes]) == "[0, False, [1], [True]]"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attempts", [1, 3, 4])
 async def test_a_follower_that_resumes_after_a_restore_gets_every_new_frame(ff, sim, attempts):
     outcomes = [False, False, True, *[False] * (attempts - 1), True]

@@ -235,6 +235,7 @@ async def test_a_fork_counts_only_its_own_payments(ff, sim, paid, step, more):
     assert (sum(paid), await counted(budget)) == (60 + more, (60 + more, 0))
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_reservation_is_held_while_its_block_waits(ff, sim, paid):
     budget, run = await team(ff), await start(ff, waits_inside, paid, sim)
@@ -380,6 +381,7 @@ async def pay(task, paid, tokens, reserved=None):
         spent.settle(tokens=paid.pay(tokens))
 
 
+@pytest.mark.slow
 async def test_a_block_without_steps_counts_in_each_run_and_only_a_new_attempt_is_refused(ff, sim, paid):
     async def body(task):
         await pay(task, paid, 60)
@@ -476,6 +478,7 @@ async def test_a_pause_repeats_no_call_outside_steps(ff, sim, paid):
     assert paid == [60, 60]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "reserved", "cost", "ends"),
     [

@@ -77,6 +77,7 @@ async def test_asking_again_finds_the_reply_and_a_plain_signal_gets_none(ff, sim
     assert [entry.role for entry in journal.entries].count("reply") == 1
 
 
+@pytest.mark.slow
 @everywhere
 async def test_a_reply_or_a_note_wakes_only_the_handler_that_waits_for_it(ff, simulating, did):
     @ff.handler
@@ -100,6 +101,7 @@ async def test_a_reply_or_a_note_wakes_only_the_handler_that_waits_for_it(ff, si
         assert not (await audit(sim.engine)).violations
 
 
+@pytest.mark.slow
 def test_the_sync_api_has_the_same_calls():
     ff = sync.FlowFabric("memory://")
     ff.handler(cart_in_thread)
@@ -192,6 +194,7 @@ async def test_waiting_callers_read_nothing_until_their_own_reply(monkeypatch):
     assert 100 <= reads.count("ReadReplyArgs") <= 200
 
 
+@pytest.mark.slow
 async def test_plain_http_asks_with_the_role_of_a_sender(ff, sim):
     roles = Role.SIGNAL, Role.READ
     tokens = tuple(entry_for(f"token-to-{role}", role, (role,), ff.namespace) for role in roles)

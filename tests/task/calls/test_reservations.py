@@ -351,6 +351,7 @@ async def test_a_report_in_a_finally_block_counts_once_across_a_wait(sim):
     assert await counted(budget) == (10, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "acme"])
 async def test_waiters_whose_budget_is_spent_leave_a_quotas_slot_to_the_next(sim, key):
     budget = await team()

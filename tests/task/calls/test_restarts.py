@@ -67,6 +67,7 @@ async def test_signals_notes_frames_and_the_key_outlast_the_rounds(ff, sim):
     assert [frame.payload async for frame in run.stream()] == [b"0", b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_each_round_has_its_own_step_keys_retries_and_compensations():
     ff, keys, ended = sync.FlowFabric("memory://", strict=True), [], []
 
@@ -118,6 +119,7 @@ async def test_a_reply_is_given_while_its_key_is_known(ff, sim):
     assert await run.ask("say", "a", idempotency_key="a") == 6
 
 
+@pytest.mark.slow
 async def test_a_later_round_answers_a_request_from_its_input(ff, sim):
     @ff.handler
     async def desk(task: Task, left: int, got: ReceivedSignal[str] | None = None):

@@ -105,6 +105,7 @@ async def test_the_journal_says_when_a_step_began(ff):
     assert entry.recorded_at - entry.started_at >= 25
 
 
+@pytest.mark.slow
 async def test_each_attempt_and_each_replay_has_all_tries_and_a_death_uses_none(ff):
     calls = []
 

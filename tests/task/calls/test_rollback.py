@@ -112,6 +112,7 @@ async def test_a_deadline_rolls_back_and_does_not_strike_again(ff, agency, waiti
     assert str(agency) == "+a +b -b -a"
 
 
+@pytest.mark.slow
 async def test_a_cancelled_handler_is_told_where_it_stopped_and_cannot_go_on(ff, agency):
     @ff.handler
     async def handler(task: Task):
@@ -240,6 +241,7 @@ async def test_a_compensation_that_fails_for_good_stops_no_other_and_a_replay_go
     assert agency.log[14:] == ["-b"]
 
 
+@pytest.mark.slow
 async def test_a_run_that_was_rolled_back_is_replayed_only_from_the_beginning(ff, agency, failing):
     async with simulate(ff):
         run = await ff.submit(failing)
@@ -278,6 +280,7 @@ async def test_a_rollback_under_way_is_ended_only_by_a_cancellation_without_one(
     assert str(agency) == "+a +b -b -a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", ["gather", "asyncio", "race", "caught"])
 async def test_branches_are_undone_in_the_reverse_order_of_their_registrations(ff, agency, group):
     async def branch(task, hours, thing):
@@ -406,6 +409,7 @@ async def test_a_plain_handler_is_rolled_back(ff, agency):
     assert str(agency) == "-b -a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_off_by", ["race", "asyncio.timeout", "timeout option"])
 @pytest.mark.parametrize("waits", [False, True])
 async def test_a_rollback_waits_for_the_thread_of_a_step_that_was_cut_off(ff, sim, cut_off_by, waits):

@@ -98,6 +98,7 @@ async def test_it_runs_with_a_report_unless_the_app_is_strict(simulating, groupe
         assert (view.failure_category == "rollback_failed") is strict
 
 
+@pytest.mark.slow
 async def test_a_task_that_is_started_after_the_group_follows_it_too(simulating):
     ff, did = shop(in_asyncio, "sibling", strict=True, register=in_asyncio)
     async with simulating(ff):

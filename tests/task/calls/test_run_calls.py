@@ -477,6 +477,7 @@ async def test_an_answer_that_the_store_loses_reaches_no_handler_and_doubles_not
 # Failures and timeouts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("handle", HANDLES)
 async def test_a_retry_waits_again_for_a_result_that_timed_out(ff, sim, handle):
     async def body(task):
@@ -504,6 +505,7 @@ async def test_a_timeout_is_judged_by_the_time_of_the_end_however_late_the_handl
     assert await run.result() == outcome
 
 
+@pytest.mark.slow
 async def test_the_next_try_of_a_step_waits_again_for_a_child(ff, sim):
     async def body(task):
         async def wait():
@@ -548,6 +550,7 @@ async def test_a_failure_is_final_only_if_the_handler_has_gone_on(ff, sim, is_ca
     assert await run.result() == outcome
 
 
+@pytest.mark.slow
 async def test_leaving_the_worker_sends_nothing_from_a_finally_block(ff, sim):
     async def watch(run):
         try:
@@ -758,6 +761,7 @@ async def test_a_fork_signals_the_child_that_it_has_submitted_again(ff, sim):
     assert await (await run.fork("check")).result() == ["a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["call", "submit", "map", "ff.submit"])
 async def test_results_that_would_reach_other_inputs_hold_the_handler_back(ff, sim, how, caplog):
     async def body(task):
@@ -779,6 +783,7 @@ async def test_results_that_would_reach_other_inputs_hold_the_handler_back(ff, s
     assert done == {1: 1, 2: 1}
 
 
+@pytest.mark.slow
 async def test_a_waiter_notices_at_once_that_the_pending_members_of_a_flow_are_cancelled(ff, sim):
     @ff.handler
     async def link(task: Task, seconds: int) -> None:

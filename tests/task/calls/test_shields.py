@@ -263,6 +263,7 @@ async def test_a_sleep_that_ends_during_the_step_does_not_stall_the_rollback(ff,
         assert await airline.cancel(await ff.submit(trip), lambda: asyncio.sleep(0.6)) == "+slow -slow"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock", [asyncio.Lock, asyncio.Semaphore])
 async def test_a_step_that_needs_a_stopped_branchs_lock_is_not_waited_for(ff, sim, airline, lock):
     @ff.handler

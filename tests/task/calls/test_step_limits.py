@@ -118,6 +118,7 @@ async def test_the_deadline_counts_from_a_first_try_that_has_crashed(ff, sim, di
     assert ("deadline of 60 s" in view.failure_reason, view.failure_step, did) == (True, "call", [1])
 
 
+@pytest.mark.slow
 async def test_each_attempt_has_the_whole_deadline(ff, sim, did, unreachable):
     @ff.handler(retries=1)
     async def job(task: Task):

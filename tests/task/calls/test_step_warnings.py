@@ -80,6 +80,7 @@ IGNORING = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_steps", [False, True])
 async def test_ignored_options_are_reported_unless_a_wait_or_group_shares_them_with_steps(ff, sim, has_steps):
     @ff.handler

@@ -191,6 +191,7 @@ async def test_a_step_gives_the_class_that_it_returned(ff, sim) -> None:
     assert found == list(map(repr, [Page(3, ["a"]), Cover("x"), PrintedCover("x", 500)]))
 
 
+@pytest.mark.slow
 async def test_a_step_that_can_never_be_recorded_has_no_effect(ff, sim) -> None:
     effects: list[str] = []
 
@@ -293,6 +294,7 @@ async def test_a_replay_begins_with_an_empty_journal_unless_it_is_kept(ff, sim) 
 # Sleeping and waiting
 
 
+@pytest.mark.slow
 async def test_a_sleep_holds_no_worker_and_happens_once(app: FlowFabric) -> None:
     runs: list[bool] = []
 

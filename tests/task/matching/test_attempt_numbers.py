@@ -77,6 +77,7 @@ CORRECT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", CORRECT)
 async def test_a_handler_may_take_another_path_in_each_attempt(simulating, program):
     async def body(task):

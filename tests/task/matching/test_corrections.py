@@ -85,6 +85,7 @@ async def test_an_unfinished_sleep_gets_its_corrected_duration(ff, sim, before, 
     assert abs((sim.now - began).total_seconds() - before // 60 - after) < 5
 
 
+@pytest.mark.slow
 async def test_moved_submissions_are_held_back(ff, sim, did):
     @ff.handler
     async def send(to: str):

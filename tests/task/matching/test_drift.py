@@ -62,6 +62,7 @@ async def test_each_call_is_reported_once_as_an_event_a_metric_and_in_the_explan
         assert "drift" not in await why(sim, run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["returns", "raises", "is cancelled", "retries"])
 async def test_a_strict_handler_that_has_drifted_does_not_end(simulating, ending):
     ff, undone = FlowFabric("memory://", strict=True), []
@@ -115,6 +116,7 @@ async def test_a_variable_from_around_the_handler_is_no_argument(simulating):
         assert await run.state() == "completed"
 
 
+@pytest.mark.slow
 async def test_a_deployment_may_change_arguments_and_its_own_records_are_compared(simulating):
     async def later(task):
         await task.step("ask", use, "Be brief")
@@ -143,6 +145,7 @@ async def test_a_corrected_input_may_change_arguments(simulating):
         assert (await run.state(), await drift_of(sim, run)) == ("completed", [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [clock, int], ids=["clock", "constant"])
 async def test_encrypted_calls_are_compared_too(simulating, value):
     ff = app_with(lambda task: task.step("stamp", use, value()), codec=Encrypt({"k": bytes(range(32))}))
@@ -152,6 +155,7 @@ async def test_encrypted_calls_are_compared_too(simulating, value):
         assert len(await drift_of(sim, run)) == (value is clock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "app", "handler", "state"),
     [
@@ -200,6 +204,7 @@ async def test_a_strict_app_holds_a_renamed_step_back_without_a_version(simulati
     assert charges == [1]
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize(
     "cache", [{}, {"journal_cache_mb": 1, "journal_cache_min_entries": 0}], ids=["plain", "cached"]
@@ -216,6 +221,7 @@ async def test_a_waived_run_continues_as_in_an_ordinary_app(simulating, cache):
         assert (ff.effects, await drift_of(sim, run)) == (["last"], [("stamp", 0)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["a swap", "a versioned rename"])
 async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simulating, fault):
     items = ["a", "b"]
@@ -234,6 +240,7 @@ async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simul
             await run.waive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "is_held"), [(CALLS["submission"], True), (CALLS["step"], False)], ids=["submission", "step"]
 )
@@ -250,6 +257,7 @@ async def test_a_strict_app_lets_no_new_submission_pass_a_recorded_one(simulatin
         assert await ff.runs(kind="post").count() == (not is_held)
 
 
+@pytest.mark.slow
 async def test_steps_that_change_a_shared_argument_have_no_drift(simulating):
     async def body(task):
         seen = []

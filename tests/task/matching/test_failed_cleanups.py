@@ -186,6 +186,7 @@ async def test_each_branch_closes_its_own_session_although_their_arguments_are_e
     assert did == ["second", "first"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", SIGN_OUT)
 async def test_a_cleanup_after_the_same_failure_runs_once_although_its_arguments_change(ff, sim, did, how):
     numbers = itertools.count()

@@ -1,5 +1,7 @@
 """Which departures from its journal hold a versioned handler back, and which do not."""
 
+import pytest
+
 from flowfabric import Task
 from flowfabric.contracts.states import PublicState
 from tests.worker.reruns import app_of, begin
@@ -19,6 +21,7 @@ async def test_a_member_of_an_undecided_race_may_make_new_calls_in_a_rerun(sim):
     assert await run.state() is PublicState.COMPLETED
 
 
+@pytest.mark.slow
 async def test_a_recorded_item_that_moves_to_a_new_call_is_not_processed_again(sim, did):
     def release(*items):
         async def order(task: Task):

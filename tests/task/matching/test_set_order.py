@@ -164,6 +164,7 @@ async def test_a_use_that_does_not_depend_on_the_order_continues(ff, sim, use):
     assert await run.state() == "completed"
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("pick", ["first", "children"])
 async def test_the_run_continues_where_the_set_has_its_first_order(ff, sim, pick):
@@ -174,6 +175,7 @@ async def test_the_run_continues_where_the_set_has_its_first_order(ff, sim, pick
     assert await run.state() == "completed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("use", "state"), [(PICKS["first"], "waiting"), (HARMLESS["sorted"], "completed")])
 async def test_encrypted_picks_are_compared_too(use, state):
     ff = FlowFabric(codec=Encrypt({"k1": b"k" * 32}))

@@ -73,6 +73,7 @@ async def listener(task):
     task.listener = asyncio.create_task(listen(task))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", [listener, lambda task: task.step("open", listen, task)])
 async def test_the_signals_of_a_removed_task_or_unfinished_step_count(simulating, body):
     async with simulating(ff := restarting(body)) as sim:
@@ -139,6 +140,7 @@ CORRECT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", CORRECT)
 async def test_unchanged_code_restarts(simulating, program):
     async with simulating(ff := restarting(CORRECT[program])) as sim:
@@ -147,6 +149,7 @@ async def test_unchanged_code_restarts(simulating, program):
         assert await run.state() == "completed", await why(sim, run)
 
 
+@pytest.mark.slow
 async def test_the_signals_of_a_retry_that_reads_its_number_count(simulating):
     def release(sales):
         async def body(task):

@@ -314,6 +314,7 @@ def test_reading_a_member_beyond_the_size_limit_holds_the_execution_back():
         _ = made.exceptions[-1].errno
 
 
+@pytest.mark.slow
 def test_a_group_whose_members_cannot_even_be_listed_holds_back():
     data = stored(ExceptionGroup("all", [ValueError() for _ in range(10_000)]))
     with pytest.raises(HeldBack, match="ExceptionGroup cannot be rebuilt"):

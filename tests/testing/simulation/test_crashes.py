@@ -101,6 +101,7 @@ async def test_a_worker_dies_in_each_step_and_behind_each_record(ff):
     )
 
 
+@pytest.mark.slow
 def test_a_blocking_app_is_crashed_in_a_plain_loop_and_an_error_is_a_result():
     ff = sync.FlowFabric("memory://")
 

@@ -171,6 +171,7 @@ async def test_work_that_no_worker_takes_is_stuck_with_its_explanation(ff, sleep
         await (await ff.submit(sleeper, 1)).result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period", [DAY / 24, 150 * DAY])
 async def test_instants_that_recur_keep_a_test_alive_for_a_while_only(
     ff, asker, sleeper, sim, *, period, monkeypatch
@@ -299,6 +300,7 @@ async def echo(task: Task, text: str):
     return text + (await task.wait_for_signal("more")).payload
 
 
+@pytest.mark.slow
 @on("memory", "http")
 async def test_each_app_of_a_simulation_uses_its_own_codecs(simulating):
     old, new = Reverse("old"), Reverse("new")

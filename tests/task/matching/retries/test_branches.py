@@ -3,6 +3,8 @@
 import asyncio
 from functools import partial
 
+import pytest
+
 from flowfabric import Depends, Task
 from tests.task.matching.retries.programs import (
     ITEMS,
@@ -27,6 +29,7 @@ async def test_a_second_map_adds_only_the_item_that_had_failed(finish, did):
     assert sorted(did) == once_each("work", "mark")
 
 
+@pytest.mark.slow
 async def test_a_corrected_setting_repeats_no_item_of_a_map(finish, did):
     async def job(task: Task, current: Settings = Depends(settings)):
         await task.map(partial(lambda _, item: work(item), current), list(ITEMS), concurrency=2)
@@ -35,6 +38,7 @@ async def test_a_corrected_setting_repeats_no_item_of_a_map(finish, did):
     assert sorted(did) == once_each("work")
 
 
+@pytest.mark.slow
 async def test_a_time_repeats_no_step_of_a_gathered_coroutine(finish, did):
     async def job(task: Task):
         async def handle(item):
@@ -48,6 +52,7 @@ async def test_a_time_repeats_no_step_of_a_gathered_coroutine(finish, did):
     assert sorted(did) == once_each("work", "mark")
 
 
+@pytest.mark.slow
 @cases(
     "call",
     {

@@ -3,6 +3,8 @@
 import enum
 import traceback
 
+import pytest
+
 from flowfabric import Task
 from tests.task.matching.retries.programs import (
     BACKOFF_S,
@@ -112,6 +114,7 @@ async def test_another_kind_of_failure_gets_its_own_status(finish, did):
     assert did == ["retrying", "connect", "declined"]
 
 
+@pytest.mark.slow
 async def test_the_last_attempt_gets_its_own_status(finish, did):
     async def job(task: Task):
         try:
@@ -136,6 +139,7 @@ async def test_a_cleanup_inside_a_retried_step_runs_once(finish, did):
     assert did == ["open", "close", "job"]
 
 
+@pytest.mark.slow
 async def test_a_crash_between_two_cleanups_repeats_neither(finish, did):
     async def mark_or_crash(item):
         if item == "b":

@@ -69,6 +69,7 @@ async def test_a_release_that_rewords_the_failure_still_reports_the_success(sim,
     assert did == ["failed", "job", "done"]
 
 
+@pytest.mark.slow
 async def test_a_release_that_rewords_both_outcomes_of_one_line_still_reports_the_success(sim, finish, did):
     async def before(task: Task):
         await in_finally(task, lambda: task.step("status", act, "failed" if sys.exception() else "done"))

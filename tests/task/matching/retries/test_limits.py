@@ -145,6 +145,7 @@ async def test_one_signal_answers_the_wait_after_every_failure_and_nothing_repor
     assert await changes(run) == []
 
 
+@pytest.mark.slow
 async def test_a_call_with_a_result_that_the_retry_needs_at_an_earlier_item_holds_it_back(sim, finish, did):
     async def job(task: Task):
         with Errors() as errors:

@@ -76,6 +76,7 @@ def store(row, *_details):
     act(f"store {row['id']}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outages", [("store a", "fetch c"), ("fetch a", "store c")], ids=", ".join)
 @cases(
     "call",
@@ -139,6 +140,7 @@ async def test_a_failed_step_keeps_its_key_although_the_retry_makes_more_calls_b
     assert sorted(one for one in did if one.startswith("work")) == once_each("work")
 
 
+@pytest.mark.slow
 async def test_one_name_serves_every_status_of_every_item(finish, did):
     async def job(task: Task):
         with Errors() as errors:
@@ -156,6 +158,7 @@ async def test_one_name_serves_every_status_of_every_item(finish, did):
     assert sorted(did) == sorted([*once_each("running", "work", "done"), "failed b"])
 
 
+@pytest.mark.slow
 @cases(
     ("make", "step", "key", "failed"),
     {"strings": (str, work, str, "b"), "invoices": (Invoice, send, lambda one: one.id, "d")},
@@ -169,6 +172,7 @@ async def test_each_item_is_compensated_once(finish, did, *, make, step, key, fa
     assert sorted(did) == once_each("work", "mark")
 
 
+@pytest.mark.slow
 async def test_each_item_gets_one_child(ff, finish, did):
     @ff.handler
     async def child(item: str):
@@ -199,6 +203,7 @@ async def test_a_loop_may_sleep_between_its_items(finish, did, items, failed, re
     assert sorted(did) == once_each("work", "mark", items=items)
 
 
+@pytest.mark.slow
 async def test_a_crash_in_the_retry_repeats_no_item(finish, did):
     async def mark_or_crash(item):
         if item == "c":
@@ -212,6 +217,7 @@ async def test_a_crash_in_the_retry_repeats_no_item(finish, did):
     assert sorted(did) == once_each("work", "mark")
 
 
+@pytest.mark.slow
 async def test_a_retry_continues_the_handlers_own_retry_loop(finish, did):
     async def job(task: Task):
         for tries_left in (2, 1, 0):

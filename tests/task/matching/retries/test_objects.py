@@ -130,6 +130,7 @@ async def test_an_attribute_that_the_handler_sets_repeats_no_cleanup(finish, did
     assert did == ["unlock", "job"]
 
 
+@pytest.mark.slow
 async def test_another_line_saves_an_object_whose_dict_has_changed(finish, did):
     def store(document):
         act(document.meta["state"])
@@ -149,6 +150,7 @@ async def test_another_line_saves_an_object_whose_dict_has_changed(finish, did):
     assert did == ["failed", "job", "done"]
 
 
+@pytest.mark.slow
 async def test_a_client_that_logs_in_at_its_first_use_charges_each_item_once(finish, did):
     async def job(task: Task, client: Client = Depends(Client)):
         with Errors() as errors:

@@ -32,6 +32,7 @@ async def test_a_replay_reports_its_own_number_of_failures(finish, did):
     assert did == [*once_each("work", items="acde"), "report 1", "work b", "report 0"]
 
 
+@pytest.mark.slow
 @cases(
     "summary",
     {

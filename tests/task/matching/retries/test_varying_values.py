@@ -96,6 +96,7 @@ async def test_a_dependency_repeats_no_call(finish, did, shape, provider):
     assert did == ["release", "job"]
 
 
+@pytest.mark.slow
 @cases("failures", {"before the third attempt": 2, "while the retry sleeps": 1})
 async def test_a_setting_that_is_corrected_later_repeats_no_cleanup(sim, start, did, failures):
     password = "expired"
