@@ -184,6 +184,29 @@ async def test_no_route_shows_a_secret_that_an_earlier_release_has_stored(ff, si
         assert any("marker" in text for key, text in seen.items() if key.startswith(start)), start
 
 
+@pytest.mark.central
+@pytest.mark.parametrize("role", ["fatal_error", "leftovers", "ending"])
+async def test_a_reader_gets_no_secret_from_an_attempts_last_error(ff, sim, role):
+    @ff.handler(retries=0)
+    async def careless(task: Task) -> None:
+        await task.on_rollback("undo", int)
+        try:
+            await task.step(PLANTED["password"][0], lambda: fail(EVERYTHING))
+        except ValueError:
+            if role == "leftovers":
+                await task.step("report", int)
+            if role != "ending":
+                raise
+
+    run = await ff.submit(careless)
+    await run.wait()
+    body = {"execution_id": run.execution_id, "with_order": True}
+    page = await Caller(sim.engine, Role.READ).client.post("/v1/commands/read_journal", json=body)
+    assert role in [entry["role"] for entry in page.json()["entries"]]
+    assert "marker" in unpacked(page.text)
+    assert found_in(unpacked(page.text)) == []
+
+
 @pytest.mark.slow
 def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
     values = {"continuation_metadata_pointer", "cursor", "description", "full_name", "lineage"}

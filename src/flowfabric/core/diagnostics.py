@@ -70,9 +70,11 @@ def _masked(value: Any, names: frozenset[str]) -> Any:
             changes[field] = after[: _limit(type(value), field)] if type(after) is str else after
     if isinstance(value, JournalEntry) and (role := role_of(value)) in (
         Role.FAILURE,
+        Role.FATAL_ERROR,
         Role.TRY,
         Role.ORDER,
         Role.DRIFT,
+        Role.LEFTOVERS,
         Role.ENDING,
     ):
         changes["value"] = _masked_entry(value.value, role)
@@ -92,8 +94,12 @@ def _masked_entry(value: bytes | None, role: Role) -> bytes | None:
     try:
         stored = msgspec.msgpack.decode(value or b"")
         content = msgspec.json.decode(stored[0]) if role is not Role.ORDER else stored
+        if role is Role.LEFTOVERS:  # Its value is a string of JSON.
+            content = msgspec.json.decode(content)
         if (masked := _masked_texts(content)) == content:
             return value
+        if role is Role.LEFTOVERS:
+            masked = msgspec.json.encode(masked).decode()
         return msgspec.msgpack.encode(
             (msgspec.json.encode(masked), stored[1]) if role is not Role.ORDER else masked
         )
