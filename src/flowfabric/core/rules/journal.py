@@ -157,7 +157,7 @@ def _record(
             work.edit(execution).expects_compensation = False
         if execution.has_unchecked_input and execution.rollback is None:
             work.edit(execution).has_unchecked_input = False
-        if execution.lost_leases and entry.process is None and role != Role.CAUGHT_UP:
+        if execution.lost_leases and entry.process is None and role not in (Role.CAUGHT_UP, Role.ENDING):
             reset_lost_leases(work.edit(execution))
         if failed_try is None and len(value or b"") <= NAMED_BYTES_MAX:
             era = acknowledge_by_era(work)

@@ -7,21 +7,22 @@ again. An attempt whose end depends on one keeps it here instead, in an entry th
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
+import logging
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.journal import FORMAT_6
 from flowfabric.core.journal.order import Flag, Splice
 from flowfabric.core.journal.roles import ORDER_PREFIX, JournalKey, Role
-from flowfabric.errors import FlowFabricError
+from flowfabric.task.journal.step_values import coded_step_bytes, step_bytes
 from flowfabric.task.stored_errors.exceptions import StepFailure
 
 if TYPE_CHECKING:
     from flowfabric.task.journal.entries import Entries
     from flowfabric.task.journal.gate_log import GateLog
+
+logger = logging.getLogger("flowfabric.worker")
 
 
 class LastEvents(msgspec.Struct, frozen=True):
@@ -61,5 +62,17 @@ async def store_ending(journal: Entries, log: GateLog, failed_call: JournalKey |
         events = LastEvents(None, failures, (log.next_key, splice))
     lease.finish()  # The tasks that the handler has left behind must not start a call meanwhile.
     key = ending_key(claim.execution_id, claim.attempt_index)
-    with suppress(Unencodable, Undecodable, FlowFabricError):  # The run's outcome must not depend on this.
-        await journal.record_result(key, Role.ENDING, events, LastEvents, is_finished_work=True)
+    codecs = journal.leased.engine.codecs
+    try:
+        # Unlike `record_result`, this does not wait for a failing codec to recover.
+        if codecs is None:
+            value = step_bytes(key[0], events, LastEvents)
+        else:
+            value = await coded_step_bytes(codecs, key[0], events, LastEvents)
+        await journal.record_bytes(key, Role.ENDING, value, is_finished_work=True)
+    except Exception as error:  # noqa: BLE001 - the run's outcome must not depend on this entry
+        logger.info(
+            "the last events of %s were not stored (%s), so `flowfabric debug` may stop before its end",
+            claim.execution_id,
+            type(error).__name__,
+        )

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.engine.codecs import Codecs
     from flowfabric.task.leases.engine import LeasedEngine
 
 _RUNNERS: Final = {"to_thread": 0, "run_in_executor": 1, "Context.run": 0}
@@ -58,10 +59,10 @@ def step_bytes(name: str, value: Any, returns: Any) -> bytes:
     return packed
 
 
-async def coded_step_bytes(leased: LeasedEngine, name: str, value: Any, returns: Any) -> bytes:
+async def coded_step_bytes(encoder: LeasedEngine | Codecs, name: str, value: Any, returns: Any) -> bytes:
     """Encode a step's result like ``step_bytes``, and apply the app's codecs. The size counts after them."""
     try:
-        packed = msgspec.msgpack.encode(await leased.encode(*encode_result(value, returns, name)))
+        packed = msgspec.msgpack.encode(await encoder.encode(*encode_result(value, returns, name)))
         require_size(packed, JOURNAL_BYTES_MAX, "it")
     except (Unencodable, Undecodable) as error:
         raise type(error)(f"the result of step {name!r} cannot be recorded: {error}") from None

@@ -58,10 +58,11 @@ def test_progress_resets_the_counts_of_lost_leases(book: Rulebook, how: str) -> 
     assert (execution.lost_leases, execution.lost_alone) == (0, 0)
 
 
-def test_catching_up_with_the_journal_is_no_progress(book: Rulebook) -> None:
+@pytest.mark.parametrize("role", ["caught_up", "ending"])
+def test_an_entry_that_each_attempt_writes_anew_is_no_progress(book: Rulebook, role: str) -> None:
     execution_id = book.create()
     lose(book, execution_id, alone=True)
-    book.run(step(execution_id, book.claim(execution_id), attempt_index=1, role="caught_up"))
+    book.run(step(execution_id, book.claim(execution_id), attempt_index=1, role=role))
     assert book.execution(execution_id).lost_leases == 1
 
 
