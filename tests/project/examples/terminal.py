@@ -17,6 +17,7 @@ from tests.support.polling import block_until
 
 PATIENCE_S = 60
 DEBUG_ALL = Path(__file__).with_name("debug_all.py")
+KEEP_SIMULATIONS = Path(__file__).with_name("keep_simulations.py")
 FOREIGN = re.compile(r"(FF|AWS|OPENAI|CHAT)_.*|.*_proxy", re.IGNORECASE)
 
 

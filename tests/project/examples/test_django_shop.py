@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
+from tests.project.examples.terminal import DEBUG_ALL, KEEP_SIMULATIONS
 from tests.project.tree import ROOT
 from tests.support.ports import free_port
 
@@ -44,8 +45,11 @@ def test_the_readme_quotes_the_code():
         )
 
 
-def test_the_shops_own_tests_pass():
-    assert "3 passed" in python("-m", "pytest", "--disable-plugin-autoload", "-p", "pytest_django.plugin")
+def test_the_shops_own_tests_pass(monkeypatch):
+    options = "--disable-plugin-autoload", "-p", "pytest_django.plugin"
+    assert "3 passed" in python(KEEP_SIMULATIONS, "pytest", *options)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "mysite.settings")
+    python(DEBUG_ALL, "mysite.fabric:ff")
 
 
 def log_in(browser, name):

@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from flowfabric.util.warning_codes import Code
-from tests.project.examples.terminal import DEBUG_ALL
+from tests.project.examples.terminal import DEBUG_ALL, KEEP_SIMULATIONS
 from tests.project.tree import ROOT
 from tests.support import postgres, valkey
 from tests.support.ports import free_port
@@ -124,8 +124,10 @@ def test_an_example_prints_its_expected_output(program, store, start, capfd):
     logged = capfd.readouterr().err
     assert {code for code in Code if f"[{code}]" in logged} <= {Code.STORAGE_UNSAFE}, logged
     assert process.returncode == 0
-    if program != "nightly_report.py":  # A simulation leaves no store.
-        debug_all(start, program, store)
+    if program == "nightly_report.py":  # Its simulation has left no store.
+        folders = os.pathsep.join([str(EXAMPLES), str(ROOT / "src")])
+        assert start(KEEP_SIMULATIONS, store, "nightly_report", PYTHONPATH=folders).wait(100) == 0
+    debug_all(start, program, store)
 
 
 @pytest.mark.subprocess

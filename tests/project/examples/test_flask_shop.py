@@ -11,6 +11,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
+from tests.project.examples.terminal import DEBUG_ALL, KEEP_SIMULATIONS
 from tests.project.tree import ROOT
 from tests.support.polling import block_until
 
@@ -28,15 +29,16 @@ def project(tmp_path, monkeypatch):
         monkeypatch.setenv(name, str(tmp_path))
 
 
-def run(command):
-    words = [sys.executable, "-m", *command.split()]
+def run(command, program="-m"):
+    words = [sys.executable, program, *command.split()]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
 def test_the_shops_own_test_passes():
-    assert "1 passed" in run("pytest --disable-plugin-autoload")
+    assert "1 passed" in run("pytest --disable-plugin-autoload", KEEP_SIMULATIONS)
+    run("wsgi:ff", DEBUG_ALL)
 
 
 @pytest.mark.server

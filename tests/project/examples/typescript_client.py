@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.fuzz.runs import TOKEN, served
+from tests.project.examples.terminal import DEBUG_ALL
 from tests.project.tree import ROOT
 
 pytestmark = [
@@ -51,6 +52,8 @@ def test_the_generated_client_passes_the_strict_compiler_and_runs(tmp_path):
                 printed = run("node build/client.js", FLOWFABRIC_SERVER=address)
             finally:
                 worker.terminate()
+        debugging = [sys.executable, DEBUG_ALL, "app:ff"]
+        subprocess.run(debugging, cwd=folder, env=environment | {"FF_URL": address}, check=True)
     assert printed == [
         'receipt: {"total":4000}',
         "Paid 4000 cents with card 17",
