@@ -31,12 +31,13 @@ def test_every_target_is_phony_and_explained() -> None:
     assert sorted(phony.split()) == sorted(TARGETS) == sorted(explained)
 
 
-@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md"])
-def test_a_document_that_opens_the_project_names_the_commands(name: str) -> None:
-    document = ROOT / name
-    assert name == "README.md" or document.exists()
-    if document.exists():
-        assert missing_commands(document.read_text()) == []
+def test_the_contributors_page_names_the_daily_commands() -> None:
+    assert missing_commands((ROOT / "CONTRIBUTING.md").read_text()) == []
+
+
+def test_the_readme_gives_two_commands_before_its_first_section() -> None:
+    opening = (ROOT / "README.md").read_text().partition("\n## ")[0]
+    assert re.findall(r"`make ([a-z-]+)`", opening) == ["demo", "test"]
 
 
 def test_each_campaign_has_a_long_form_and_a_row_in_the_readme():

@@ -11,6 +11,8 @@ from tools.build import REFERENCE
 
 REFERENCE_WORDS_MAX = 37_000
 CHANGELOG_WORDS_MAX = 400
+README_WORDS_MAX = 900
+CONTRACT_WORDS_MAX = 450
 
 WRITTEN = [page for page in sorted(REFERENCE.glob("*.md")) if page.name not in GENERATED]
 COMPARISONS = {"coming-from.md", "contracts.md"}
@@ -25,6 +27,22 @@ EARLIER_RELEASES = re.compile(
 def test_the_handwritten_reference_is_short():
     text = "\n".join(FENCE.sub("", page.read_text(encoding="utf-8")) for page in WRITTEN)
     assert len(text.replace("|", " ").split()) <= REFERENCE_WORDS_MAX
+
+
+def test_the_readme_is_short():
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= README_WORDS_MAX
+
+
+def test_the_contract_is_short():
+    text = FENCE.sub("", (ROOT / "docs/contract.md").read_text(encoding="utf-8"))
+    assert len(text.split()) <= CONTRACT_WORDS_MAX
+
+
+def test_the_readmes_ratios_are_those_of_the_benchmarks_page():
+    rows = re.findall(r"(?m)^\|[^|]+\| (\w+) \| (\d[\d.]*)", visible(ROOT / "README.md"))
+    assert {peer for peer, _ in rows} == {"DBOS", "dramatiq", "pgqueuer"}
+    for peer, ratio in rows:
+        assert re.search(rf"{peer}.*\| {re.escape(ratio)} \|", visible(REFERENCE / "benchmarks.md"))
 
 
 def test_the_changelog_is_short_and_links_to_the_upgrade_page():
