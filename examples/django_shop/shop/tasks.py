@@ -12,12 +12,16 @@ from shop.models import Invoice, Order
 @ff.handler
 def fulfil(task: SyncTask, order_id: int) -> int:
     patient = task.with_options(retries=5)
-    payment_id = patient.step("charge", lambda: payments.charge(order_id, key=task.step_key))
+    payment_id = patient.step("charge", charge, task, order_id)
     invoice_id = patient.step("book", once(task, book_payment), order_id, payment_id)
     patient.step("receipt", mail_customer, order_id, f"Your invoice {invoice_id}")
     task.sleep(timedelta(days=3))
     patient.step("review", mail_customer, order_id, "How was your order?")
     return invoice_id
+
+
+def charge(task: SyncTask, order_id: int) -> str:
+    return payments.charge(order_id, key=task.step_key)
 
 
 def book_payment(order_id: int, payment_id: str) -> int:
