@@ -170,4 +170,7 @@ nav:
       - contributing/combinations.md
       - contributing/store-design.md
       - contributing/invariants.md
+      - contributing/handler-details.md
+      - contributing/coordination-details.md
+      - contributing/operation-details.md
       - repository/RELEASING.md
