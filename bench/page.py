@@ -45,6 +45,7 @@ SELECTIONS = (
     "state=failed",
     "state=waiting",
     "parent={archive}",
+    "state=failed&since=30d&until={middle}",
 )
 PATHS = (
     *(f"/ui/?since={period}" for period in ("1h", "7d", "30d")),
@@ -61,6 +62,13 @@ PATHS = (
     "/ui/executions?kind=invoice&lane=audio",
     "/ui/executions?tag=tenth=0&lane=mail",
     "/ui/executions?tag=tenth=0&state=failed&version=7",
+    "/ui/executions?until={middle}",
+    "/ui/executions?state=completed&kind=invoice&since=30d&until={middle}",
+    # A text that most runs have, and one that only an old run has: from the start and from the middle.
+    "/ui/executions?contains=ada",
+    "/ui/executions?contains=grace@example.org",
+    "/ui/executions?contains=grace@example.org&until={middle}",
+    "/ui/executions?contains=grace@example.org&state=waiting",
     "/ui/search?q=the-archive",
     "/ui/search?q=nothing",
     "/ui/search?q=01a2bbc2-8d20-76ff-b00d-ac4e7939ace1",
@@ -95,6 +103,7 @@ PATHS = (
     "/v1/runs?kind=archive",
     "/v1/runs?idempotency_key=the-archive",
     "/v1/runs?state=failed",
+    "/v1/runs?contains=grace@example.org",
     "/v1/runs/{archive}/steps?order=slowest",
     "/v1/runs/{archive}/logs",
     "/v1/view/kinds",
@@ -157,6 +166,7 @@ async def run_executions(url: str, count: int) -> None:
     async with ff, ff.worker(lanes=LANES, concurrency=64):
         long_run = await ff.submit("archive", count // 100, idempotency_key="the-archive")
         await long_run.result()
+        await ff.submit("invoice", {"number": 0, "customer": "grace@example.org"})
         await ff.create_budget("research", hard={"tokens": 1_000_000})
         await ff.submit_many("refund", range(60))
         flow = Flow("import")
@@ -228,11 +238,15 @@ async def time_paths(url: str, samples: int) -> list[Figure]:
             flow = re.findall(r'"row" href="/ui/(.*?)"', (await client.get("/ui/flows")).text)[0]
             timeline = (await client.get(f"/ui/executions/{archive_id}")).text
             folds = ".".join(re.findall(r'class="toggle"[^>]*open=(\w+)', timeline))
+            [reason, *_] = (await client.get("/v1/view/reasons")).json()
+            middle = (reason["first_at"] + reason["last_at"]) // 2
             for path in PATHS:
                 times = []
                 for _ in range(samples):
                     begun = time.perf_counter()
-                    answer = await client.get(path.format(archive=archive_id, flow=flow, folds=folds))
+                    answer = await client.get(
+                        path.format(archive=archive_id, flow=flow, folds=folds, middle=middle)
+                    )
                     times.append(1_000 * (time.perf_counter() - begun))
                     assert answer.status_code < 400, (path, answer.text)
                 note = f"{answer.num_bytes_downloaded / 1_000:.1f} kB"

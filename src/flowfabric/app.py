@@ -596,6 +596,8 @@ class FlowFabric(HandlerRegistry):
         reason: str | None = None,
         tags: Mapping[str, str] | None = None,
         since: datetime | timedelta | float | None = None,
+        until: datetime | timedelta | float | None = None,
+        contains: str | None = None,
         schedule: str | None = None,
         version: int | None = None,
         lane: str | None = None,
@@ -611,6 +613,10 @@ class FlowFabric(HandlerRegistry):
             tags: tags that the run must have, with these values.
             since: the earliest time at which the run ended or, if it is unfinished, was submitted. Pass a
                 datetime, or a time span before now in seconds or as a timedelta.
+            until: like ``since``, but selects the runs before this time.
+            contains: a text in the run's input or result, ignoring case. Such a selection can only be
+                iterated, which reads every run that the other filters select. A warning is logged for runs
+                that the app's codecs cannot decode.
             schedule: the name of the schedule that submitted the run.
             version: the handler version with which the run started.
             lane: the lane that the run was submitted to.
@@ -618,7 +624,7 @@ class FlowFabric(HandlerRegistry):
             held_back: if true, only runs that a worker could not continue. False is no condition.
 
         Raises:
-            InvalidInput: the state is unknown, or ``since`` is a naive datetime.
+            InvalidInput: the state is unknown, or ``since`` or ``until`` is a naive datetime.
         """
         selection = execution_filter(
             kind=kind,
@@ -626,6 +632,8 @@ class FlowFabric(HandlerRegistry):
             reason=reason,
             tags=tags,
             since=since,
+            until=until,
+            contains=contains,
             schedule=schedule,
             version=version,
             lane=lane,

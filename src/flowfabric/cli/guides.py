@@ -60,9 +60,10 @@ examples:
   flowfabric list --tag customer=acme
   flowfabric list --kind invoice --state failed --since 1w
   flowfabric list --failure "out of paper" --since 2026-12-26
+  flowfabric list --contains ada@example.org --since 2w --until 1w
 
 A run gets its tags from `submit --tag`, `tags=` or `task.set_tags`; `show`
-prints them. Inputs and results cannot be searched.""",
+prints them. --contains reads every run that the other options select.""",
     "export": """\
 examples:
   flowfabric export --format spreadsheet --tag customer=acme > runs.csv

@@ -55,6 +55,7 @@ _JSON: Final = "JSON text, @file, or - for stdin"
 _BY_NAME: Final = "the input is an object of the handler's arguments by name, even if it could be the first"
 _KIND: Final = "the handler's name"
 _PAGE: Final = ("--limit", "--cursor")
+_CONTAINS: Final = "only runs whose input or result contains this text, ignoring case"
 _SINCE: Final = (
     "a duration such as 1h30m or 1w, a date such as 2026-12-26 (from 00:00 UTC), "
     "or an ISO 8601 time with a UTC offset"
@@ -219,6 +220,7 @@ def _reading_verbs(verbs: Any) -> None:
     summary = "find runs by tag, key, handler, state or time, and list them, newest first"
     verb = _verb(verbs, "list", summary, "lists:list_executions", writes=False)
     _filter_options(verb, failure_formerly="--reason")
+    verb.add("--contains TEXT", _CONTAINS)
     _page_options(verb)
 
     summary = "list handlers with their failure rates, waiting times and running times"
@@ -239,6 +241,7 @@ def _reading_verbs(verbs: Any) -> None:
     )
     verb.add("--format FORMAT", text, choices=("jsonl", "csv", "spreadsheet"), default="jsonl", shown="jsonl")
     _filter_options(verb, failure_formerly="--reason")
+    verb.add("--contains TEXT", _CONTAINS)
 
     summary = "show a run's state, steps in progress, result or error, failed children and last steps"
     verb = _run_verb(verbs, "show", summary, "show:show", writes=False, choice="newest")
@@ -824,6 +827,7 @@ def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
         f"only runs that ended (or, if unfinished, were submitted) since this time: {_SINCE}",
         values.since,
     )
+    verb.add("--until TIME", "like --since, but only runs before this time", values.since)
     verb.add("--key KEY", "only runs submitted with this idempotency key")
     text = "only runs that started with this handler version"
     verb.add("--handler-version N", text, values.whole, formerly="--version")

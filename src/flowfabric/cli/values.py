@@ -59,7 +59,7 @@ def overlap(text: str) -> Any:
 
 
 def since(text: str) -> str:
-    """Validate a ``--since`` value: a duration before now, a date, or a time with a UTC offset."""
+    """Validate a ``--since`` or ``--until`` value: a duration, a date, or a time with a UTC offset."""
     from flowfabric.contracts.filters import parse_since
     from flowfabric.errors import InvalidInput
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from flowfabric import errors
 from flowfabric.client.run_calls import Sender, journalled
+from flowfabric.client.text_search import list_with_codecs, unreadable_note
 from flowfabric.contracts.bulk import AdvanceBulkArgs, BulkAct, BulkState, BulkView, StartBulkArgs
 from flowfabric.contracts.check import check
 from flowfabric.contracts.counts import CountExecutionsArgs
@@ -67,11 +68,12 @@ class Runs:
 
         async def read(selection: ExecutionFilter | None, cursor: str | None, sender: Sender) -> _Page:
             selection = selection or self._filter.at(await sender.now())
-            page = await sender.execute(
-                ListExecutionSummariesArgs(
-                    filter=selection, cursor=cursor, limit=PAGE_ROWS_MAX, newest_first=True
-                )
+            listing = ListExecutionSummariesArgs(
+                filter=selection, cursor=cursor, limit=PAGE_ROWS_MAX, newest_first=True
             )
+            page = await list_with_codecs(sender, listing)
+            if page.unreadable:
+                log.warning("%s The first is %s.", unreadable_note(len(page.unreadable)), page.unreadable[0])
             return (
                 selection,
                 [(row.execution_kind, row.execution_id) for row in page.executions],
@@ -225,23 +227,26 @@ def execution_filter(
     state: str | None,
     tags: Mapping[str, str] | None,
     since: datetime | timedelta | float | None,
+    until: datetime | timedelta | float | None = None,
     **conditions: Any,
 ) -> ExecutionFilter:
     """Build an execution filter from the arguments of ``FlowFabric.runs``.
 
     Raises:
-        InvalidInput: the state is unknown, ``since`` is a naive datetime, or another value is invalid.
+        InvalidInput: the state is unknown, a time is a naive datetime, or another value is invalid.
     """
     if state is not None:
         conditions |= state_condition(state)
     if since is not None:
         conditions["since"] = since_text(since)
+    if until is not None:
+        conditions["until"] = since_text(until, "until")
     selection = ExecutionFilter(tags=dict(tags or {}), **conditions)
-    check(CountExecutionsArgs(filter=selection))
+    check(ListExecutionSummariesArgs(filter=selection))
     selection.at(0)
     return selection
 
 
-def since_text(since: datetime | timedelta | float) -> str:
-    """Convert a datetime, or a time span before now, to the ``since`` field of a command."""
-    return since.isoformat() if isinstance(since, datetime) else f"{milliseconds(since, 'since')}ms"
+def since_text(since: datetime | timedelta | float, field: str = "since") -> str:
+    """Convert a datetime, or a time span before now, to the ``since`` or ``until`` field of a command."""
+    return since.isoformat() if isinstance(since, datetime) else f"{milliseconds(since, field)}ms"

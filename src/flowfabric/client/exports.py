@@ -58,6 +58,8 @@ class Chunk(NamedTuple):
 
     data: bytes
     runs: int
+    unreadable: int = 0
+    """The number of runs that were left out because ``contains`` could not read them."""
 
 
 async def export_runs(
@@ -73,7 +75,7 @@ async def export_runs(
     page = await execute(search)
     yield Chunk(file_format.header, 0)
     # A run can be found by a key that it lacks, because an overlap policy binds several keys to one run.
-    criteria = msgspec.structs.replace(criteria, idempotency_key=None)
+    criteria = msgspec.structs.replace(criteria, idempotency_key=None, contains=None)
     batch_runs = 1
     # Running runs can be sorted by the end of their lease, so each renewal moves one past the cursor again.
     seen_running = set[str]()
@@ -89,6 +91,8 @@ async def export_runs(
             chunk = await _read_chunk(execute, batch, criteria, file_format)
             batch_runs = max(1, min(BATCH_RUNS_MAX, BATCH_BYTES * len(batch) // max(1, len(chunk.data))))
             yield chunk
+        if page.unreadable:
+            yield Chunk(b"", 0, len(page.unreadable))
         if page.next_cursor is None:
             return
         page = await execute(msgspec.structs.replace(search, cursor=page.next_cursor))

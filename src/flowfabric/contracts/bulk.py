@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import Amount, BulkId, ExecutionId, Namespace, OptionalName, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ExecutionSummary
@@ -104,7 +104,8 @@ class PreviewBulkArgs(Command[BulkPreview]):
     """A cut-off time, as in ``StartBulkArgs``."""
 
     def validate(self) -> None:
-        """Reject a deletion without a filter."""
+        """Reject ``contains``, and a deletion without a filter."""
+        refuse_contains(self.filter)
         _require_selective(self.act, self.filter)
 
 
@@ -132,6 +133,10 @@ class PreviewParentsArgs(Command[ParentsPreview]):
 
     filter: ExecutionFilter
 
+    def validate(self) -> None:
+        """Reject a filter with ``contains``."""
+        refuse_contains(self.filter)
+
 
 class StartBulkArgs(Command[BulkView]):
     """Start a bulk action and process its first batch. The remaining batches run in the background.
@@ -156,7 +161,8 @@ class StartBulkArgs(Command[BulkView]):
     """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
 
     def validate(self) -> None:
-        """Reject the options of a replay for other actions, and deleting everything."""
+        """Reject ``contains``, the options of a replay for other actions, and deleting everything."""
+        refuse_contains(self.filter)
         _require_selective(self.act, self.filter)
         if self.act is not BulkAct.REPLAY and (self.keep_journal or self.trust_journal or self.at_once):
             rule = "replay, to use keep_journal, trust_journal or at_once"

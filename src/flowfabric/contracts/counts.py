@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.filters import ExecutionFilter, Since
+from flowfabric.contracts.filters import ExecutionFilter, Since, refuse_contains
 from flowfabric.contracts.ids import Amount, ExecutionId, LaneId, Name, Namespace, OptionalName, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.states import PublicState
@@ -31,6 +31,10 @@ class CountExecutionsArgs(Command[ExecutionCount]):
 
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     cursor: OptionalName | None = None
+
+    def validate(self) -> None:
+        """Reject a filter with ``contains``."""
+        refuse_contains(self.filter)
 
 
 class CappedCount(Value):
@@ -73,6 +77,10 @@ class CountStatesArgs(Command[StateCounts]):
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     by_lane: bool = True
     rows_max: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = PAGE_ROWS_MAX
+
+    def validate(self) -> None:
+        """Reject a filter with ``contains``."""
+        refuse_contains(self.filter)
 
 
 class VersionCount(Value):
@@ -126,3 +134,4 @@ class ListFailureReasonsArgs(Command[tuple[FailureReason, ...]]):
     since: Since | None = None
     kind: Name | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = 50
+    until: Since | None = None

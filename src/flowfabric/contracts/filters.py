@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
 from flowfabric.contracts.base import Value
 from flowfabric.contracts.durations import parse_duration_ms, parse_time
 from flowfabric.contracts.ids import Amount, ExecutionId, FlowId, LaneId, Name, Tags, Text, TimestampMs
+from flowfabric.contracts.keyring import Secret
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.schedules import SCHEDULE_TAG
 from flowfabric.contracts.states import PublicState, normal_word, state_word
@@ -24,6 +25,9 @@ start of that day in UTC, or as a duration such as ``6h``, which means that long
 
 STATE_GROUPS: Final = ("open", "retrying")
 """The words that are typed like a state, but are conditions of their own in a filter."""
+
+TIME_CONDITIONS: Final = ("since", "until", "changed_after")
+"""The fields of a filter that hold a time."""
 
 _TIMESTAMP: Final = re.compile(r"0|[1-9][0-9]{12}")
 """Milliseconds as text. Other numbers are more likely seconds, a date such as 20261226, or lack a unit."""
@@ -63,6 +67,10 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     """The handler version that the execution started with. 0 matches executions that have not started."""
     held_back: bool = False
     """If true, match only executions that a worker could not continue, and that wait for their next try."""
+    until: Since | None = None
+    """If set, match only executions that ended (or, if unfinished, were submitted) before this time."""
+    contains: Annotated[Text, Secret] | None = None
+    """A case-insensitive substring of the input or the result. Only lists and exports accept it."""
 
     @property
     def required_tags(self) -> dict[str, str]:
@@ -73,13 +81,25 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
         """Return a copy with relative times resolved against ``now``, so that its meaning stays fixed.
 
         Raises:
-            InvalidInput: a time cannot be parsed, or ``reason`` is blank.
+            InvalidInput: a time cannot be parsed, or ``reason`` or ``contains`` is blank.
         """
-        if self.reason is not None and not self.reason.strip():
-            raise InvalidInput(field="reason", value=repr(self.reason[:64]), rule="some text, or absent")
-        times = {"since": self.since, "changed_after": self.changed_after}
+        for name, text in (("reason", self.reason), ("contains", self.contains)):
+            if text is not None and not text.strip():
+                raise InvalidInput(field=name, value=repr(text[:64]), rule="some text, or absent")
+        times = {name: getattr(self, name) for name in TIME_CONDITIONS}
         resolved = {name: parse_since(value, now, name) for name, value in times.items() if value is not None}
         return msgspec.structs.replace(self, **resolved)
+
+
+def refuse_contains(criteria: ExecutionFilter | None) -> None:
+    """Raise ``InvalidInput`` if a filter has ``contains``, for a command that cannot apply it."""
+    if criteria is not None and criteria.contains is not None:
+        raise InvalidInput(
+            "Only lists and exports take contains, because a search may be unable to read some runs. "
+            "List the runs, then count them or act on each.",
+            field="contains",
+            rule="absent, except in lists and exports",
+        )
 
 
 def parse_state(text: str) -> str:

@@ -259,6 +259,10 @@ class ListExecutionsResult(Value):
     next_cursor: str | None = None
     looked_back_to: TimestampMs | None = None
     """The earliest time that the search reached, if it stopped before it had filled the page."""
+    searched: Amount = 0
+    """The number of runs that this call examined for the filter's ``contains``."""
+    unreadable: tuple[ExecutionId, ...] = ()
+    """Those of them that may have the text in a value that a codec has encoded."""
 
 
 class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
@@ -282,6 +286,10 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     by submission time.
     """
     with_input: bool = False
+    with_unreadable: bool = False
+    """Whether to list the runs that ``contains`` cannot read too, for a caller that can decode them."""
+    masks_secrets: bool = False
+    """Whether ``contains`` skips secrets. A server sets it for callers who may not see them."""
 
     def __post_init__(self) -> None:
         cap_limit(self)

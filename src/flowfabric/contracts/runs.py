@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from flowfabric.contracts.base import Command, Value
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.contracts.rollback import RollbackInfo
@@ -64,6 +64,10 @@ class ReadRunArgs(Command[RunView]):
     with_input: bool = False
     filter: ExecutionFilter | None = None
     """If set, an execution that does not match is reported as not found."""
+
+    def validate(self) -> None:
+        """Reject a filter with ``contains``."""
+        refuse_contains(self.filter)
 
 
 class FindRunArgs(Command[str]):

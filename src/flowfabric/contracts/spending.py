@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.budgets import AmountByDimension, OnHardLimit
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import (
     Amount,
     BudgetId,
@@ -155,6 +155,10 @@ class SumCostsArgs(Command[CostsPage]):
     by: TagKey
     filter: ExecutionFilter = msgspec.field(default_factory=ExecutionFilter)
     cursor: OptionalName | None = None
+
+    def validate(self) -> None:
+        """Reject a filter with ``contains``."""
+        refuse_contains(self.filter)
 
 
 class BudgetSummary(Value):

@@ -38,7 +38,7 @@ _ERROR_CLASS: Final = re.compile(r"(\w+\.)*[A-Z]\w*[a-z]:")
 
 
 def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
-    """Return whether an execution matches a filter.
+    """Return whether an execution matches a filter, apart from ``contains``, which needs its values.
 
     The filter's times must already have been resolved with ``ExecutionFilter.at``.
     """
@@ -55,6 +55,7 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
         and (not criteria.held_back or execution.hold_back is not None)
         and (not (tags := criteria.required_tags) or _has_tags(execution, tags))
         and (criteria.since is None or ended_or_created_at(execution) >= int(criteria.since))
+        and (criteria.until is None or ended_or_created_at(execution) < int(criteria.until))
         and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))
         and (criteria.reason is None or _contains(reason_of(execution), criteria.reason.casefold()))
         and (criteria.reason_id is None or criteria.reason_id == reason_id_of(execution))
@@ -88,7 +89,7 @@ def _contains(reason: str, part: str) -> bool:
 def ended_or_created_at(execution: Execution) -> int:
     """Return the execution's end time, or its creation time if it is unfinished.
 
-    A filter's ``since`` is compared with this time.
+    A filter's ``since`` and ``until`` are compared with this time.
     """
     return execution.completed_at or execution.created_at
 

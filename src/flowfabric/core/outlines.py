@@ -31,6 +31,8 @@ FIELDS_OF_CONDITION: Final = {
     "reason_id": "outcome reason_id execution_kind attempt replay_count failure_reason",
     "tags": "tags overlap",
     "since": "completed_at created_at",
+    "until": "completed_at created_at",
+    "contains": "",
     "changed_after": "last_transition_at",
     "open": "phase",
     "retrying": _RETRYING,

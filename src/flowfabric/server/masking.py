@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs
-from flowfabric.contracts.packed import MSGPACK, pack, unpack
+from flowfabric.contracts.packed import MSGPACK, pack
 from flowfabric.contracts.runs import RunView
 from flowfabric.core.diagnostics import masked_outcome
-from flowfabric.util.answer_tokens import answer_token_spans, has_candidate, note_key_ids, token_start
+from flowfabric.engine.value_masks import note_signing_keys, without_tokens
+from flowfabric.util.answer_tokens import has_candidate
 
 if TYPE_CHECKING:
     from flowfabric.engine.engine import Engine
@@ -25,7 +25,6 @@ R = TypeVar("R")
 
 INLINE_BYTES_MAX: Final = 256 * 1_024
 """The size above which an outcome, such as a page of long logs, is masked outside the event loop."""
-_LOSSLESS: Final = "surrogateescape"
 
 
 async def without_secrets(engine: Engine, outcome: R, kind: Any, *, is_for_submitter: bool = False) -> R:
@@ -40,8 +39,7 @@ async def without_secrets(engine: Engine, outcome: R, kind: Any, *, is_for_submi
     packed = pack(outcome, MSGPACK)
     may_hold_tokens = has_candidate(packed)
     if may_hold_tokens:
-        keys = await engine.execute(ListWaitpointHmacKidsArgs())
-        note_key_ids(keys.current_kid or "", *(key.kid for key in keys.verifying))
+        await note_signing_keys(engine)
     is_large = len(packed) > INLINE_BYTES_MAX
     outcome = await asyncio.to_thread(masked_outcome, outcome) if is_large else masked_outcome(outcome)
     if not may_hold_tokens:
@@ -52,18 +50,3 @@ async def without_secrets(engine: Engine, outcome: R, kind: Any, *, is_for_submi
         # An input is not addressed to the submitter: a parent may pass a token to its child in it.
         return replace(outcome, input=without_tokens(outcome.input, bytes | None))
     return outcome
-
-
-def without_tokens(value: R, kind: Any) -> R:
-    """Return a value of type ``kind`` with each answer token replaced by asterisks."""
-    text = pack(value, MSGPACK).decode(errors=_LOSSLESS)
-    parts, done = [], 0
-    for secret_start, end in answer_token_spans(text):
-        start = max(token_start(text, secret_start), done)
-        # The replacement has the same length, so the msgpack data stays well-formed.
-        parts += [text[done:start], "*" * len(text[start:end].encode(errors=_LOSSLESS))]
-        done = end
-    if not parts:
-        return value
-    masked: R = unpack("".join([*parts, text[done:]]).encode(errors=_LOSSLESS), kind, MSGPACK)
-    return masked

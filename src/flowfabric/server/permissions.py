@@ -17,6 +17,7 @@ from flowfabric.contracts.keyring import (
 )
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, DeclareQuotaPolicyArgs
+from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import SendSignalArgs
@@ -310,6 +311,8 @@ def as_principal(principal: Principal, command: C) -> C:
         return replace(command, of=_own_name(principal, command.of))
     if isinstance(command, SendSignalArgs) and not principal.may(_OPERATES):
         return replace(command, source_identity=principal.name, declared_only=True)
+    if isinstance(command, ListExecutionSummariesArgs) and not principal.may(_WORKS | _OPERATES):
+        return replace(command, masks_secrets=True)
     return command if principal.may(_WORKS | _OPERATES) else _confirming_only(command)
 
 

@@ -41,6 +41,8 @@ CONDITIONS = {
     "reason_id": ["0" * 24],
     "tags": [{"customer": "acme"}],
     "since": [1],
+    "until": [0, 2**50],
+    "contains": ["a"],
     "changed_after": [1],
     "open": [True],
     "retrying": [True],

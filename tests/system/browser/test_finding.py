@@ -6,6 +6,7 @@ import pytest
 from playwright.async_api import expect
 
 from flowfabric import Task
+from flowfabric.engine.operations import lists
 from tests.server.shop import address_of, reach
 from tests.system.browser.site import DESKTOP, PHONE, PICTURES, confirm, link
 
@@ -127,3 +128,36 @@ async def test_replaying_a_failed_child_leads_to_its_parent(open_page, shop):
         await reach(parent, "completed")
         await expect(dialog).to_be_hidden()  # its title is a heading too
         await expect(page.get_by_role("heading", level=1)).to_contain_text("No failures")
+
+
+async def test_a_bar_and_a_typed_end_replay_only_the_earlier_outage(open_page, shop):
+    await shop.invoices(1, 3)
+    await shop.invoices(5)
+    later = await anext(aiter(shop.ff.runs(state="failed")))
+    page = await open_page("/ui/?since=7d")
+    await shop.ff.engine.tallies.save()
+    await page.reload()
+    await page.locator(".chart .bad a").first.click()
+    await page.get_by_label("Until").fill(str((await later.view()).completed_at))
+    await page.keyboard.press("Enter")
+    await expect(page.locator("h1")).to_have_text("2 runs failed")
+    await link(page, "Replay all").click()
+    await confirm(page, "Replay 2")
+    await expect(page.locator("#flash")).to_contain_text("2 runs replayed")
+    assert (await later.view()).generation == 0
+
+
+async def test_one_click_continues_a_search_up_to_an_old_run(open_page, shop, monkeypatch):
+    await shop.ff.submit("welcome", {"to": "Grace@example.org"})
+    page = await open_page("/ui/executions")
+    await shop.ff.submit_many("welcome", range(20))
+    monkeypatch.setattr(lists, "EXAMINED_PER_CALL", 4)
+    await page.get_by_role("searchbox").fill("grace@example.org")
+    await page.keyboard.press("Enter")
+    await link(page, "Look in inputs and results").click()
+    await page.wait_for_url(re.compile("contains="))
+    await link(page, "Keep looking").click()
+    await expect(page.locator("tbody tr")).to_contain_text("Grace@example.org")
+    await expect(page.locator("#searched")).to_contain_text("Examined 21 runs")
+    await page.go_back()
+    await expect(page.locator("#searched")).to_contain_text("Examined 4 runs, back to")

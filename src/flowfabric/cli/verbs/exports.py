@@ -7,10 +7,11 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING
 
 from flowfabric.cli.exits import OK
-from flowfabric.cli.output import end_progress, print_progress
+from flowfabric.cli.output import end_progress, print_note, print_progress
 from flowfabric.cli.session import open_engine
 from flowfabric.cli.verbs.lists import filter_of
 from flowfabric.client.exports import FORMATS, export_runs
+from flowfabric.client.text_search import unreadable_note
 from flowfabric.util.escapes import escape_json, escape_lines
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 async def export(arguments: Namespace) -> int:
     """Run ``flowfabric export``."""
     criteria, file_format = filter_of(arguments), FORMATS[arguments.format]
-    exported, has_begun = 0, False
+    exported, unreadable, has_begun = 0, 0, False
     # On a terminal, the progress line would mix with the runs.
     shows_progress = not sys.stdout.isatty()
     async with (
@@ -32,6 +33,7 @@ async def export(arguments: Namespace) -> int:
                 has_begun = True
                 _write(chunk.data, arguments.format)
                 exported += chunk.runs
+                unreadable += chunk.unreadable
                 if shows_progress:
                     print_progress(f"exported {exported:,}")
         except BaseException:
@@ -42,6 +44,8 @@ async def export(arguments: Namespace) -> int:
         finally:
             if has_begun and shows_progress:
                 end_progress()
+    if unreadable:
+        print_note(unreadable_note(unreadable))
     return OK
 
 

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from flowfabric.cli.output import iso_times, print_page, shown_age, table
+from flowfabric.cli.output import iso_times, print_note, print_page, shown_age, table
 from flowfabric.cli.session import open_engine
 from flowfabric.cli.unknown_names import warn_of_unmatched
 from flowfabric.cli.words import plain
+from flowfabric.client.text_search import unreadable_note
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
 from flowfabric.contracts.states import state_word
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 async def list_executions(arguments: Namespace) -> int:
     """Run ``flowfabric list``."""
     selection, cursor, rows = filter_of(arguments), arguments.cursor, list[ExecutionSummary]()
+    searched, unreadable, reached = 0, list[str](), None
     async with open_engine(arguments) as engine:
         now = await engine.now()
         # Each query scans only a limited number of rows, and may return an empty page although later rows
@@ -35,11 +37,26 @@ async def list_executions(arguments: Namespace) -> int:
                 )
             )
             rows += page.executions
+            if selection.contains is not None:
+                searched, reached = searched + page.searched, page.looked_back_to
+                unreadable += page.unreadable
             if (cursor := page.next_cursor) is None:
                 break
         if not rows:
             await warn_of_unmatched(engine, arguments.namespace, selection)
-    page = ListExecutionsResult(executions=tuple(rows), total_returned=len(rows), next_cursor=cursor)
+    if selection.contains is not None:
+        extent = "" if reached is None else f", back to {shown_time(reached)}"
+        print_note(f"Runs examined: {searched:,}{extent}.")
+    if unreadable:
+        print_note(unreadable_note(len(unreadable)))
+    page = ListExecutionsResult(
+        executions=tuple(rows),
+        total_returned=len(rows),
+        next_cursor=cursor,
+        looked_back_to=reached,
+        searched=searched,
+        unreadable=tuple(unreadable),
+    )
     documents = [to_wire(row) | iso_times(row, "changed_at", "started_at", "ended_at") for row in rows]
     cells = [
         [
@@ -66,6 +83,8 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
         reason=arguments.failure,
         tags=dict(arguments.tag),
         since=arguments.since,
+        until=arguments.until,
+        contains=getattr(arguments, "contains", None),
         schedule=arguments.schedule,
         version=arguments.handler_version,
         parent_id=arguments.parent,
@@ -86,6 +105,7 @@ def shown_filter(selection: ExecutionFilter) -> str:
         ("--failure", selection.reason),
         *(("--tag", f"{key}={value}") for key, value in selection.tags.items()),
         ("--since", None if selection.since is None else shown_time(int(selection.since))),
+        ("--until", None if selection.until is None else shown_time(int(selection.until))),
         ("--key", selection.idempotency_key),
         ("--handler-version", selection.version),
         ("--parent", selection.parent_id),

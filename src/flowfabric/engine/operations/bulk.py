@@ -201,7 +201,7 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     search = await Search.begin(engine, bulk.namespace)
     # Runs that share a lock must be replayed in their order, or the oldest input would have the last word.
     is_oldest_first = request.act is BulkAct.REPLAY and (progress.cursor is None or progress.is_oldest_first)
-    matches, cursor, _ = await search.page(
+    matches, cursor, *_ = await search.page(
         _candidates(request.act, criteria),
         progress.cursor,
         room,

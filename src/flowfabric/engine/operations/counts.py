@@ -207,7 +207,9 @@ async def list_failure_reasons(
     engine: Context, args: ListFailureReasonsArgs, envelope: Envelope
 ) -> tuple[FailureReason, ...]:
     """Return failures grouped by reason, most frequent first."""
-    criteria = ExecutionFilter(since=args.since, kind=args.kind).at(await engine.store.now())
+    criteria = ExecutionFilter(since=args.since, until=args.until, kind=args.kind).at(
+        await engine.store.now()
+    )
     groups = await _failures_by_reason(await Search.begin(engine, envelope.namespace), criteria)
     groups.sort(key=lambda group: (len(group[0]), group[0][0]), reverse=True)
     del groups[max(args.limit, REASONS_MAX) :]
@@ -253,9 +255,10 @@ async def _failures_by_reason(search: Search, criteria: ExecutionFilter) -> list
     ]
     if len(scopes) <= REASONS_MAX and await search.is_indexed():
         since = None if criteria.since is None else int(criteria.since)
+        end = None if criteria.until is None else (int(criteria.until), "")
         for scope in scopes:
             rows = await store.read_index(
-                indexes.REASONS, scope, upto=since, limit=COUNT_MAX + 1, descending=True
+                indexes.REASONS, scope, after=end, upto=since, limit=COUNT_MAX + 1, descending=True
             )
             if rows:
                 groups.append((rows[:COUNT_MAX], len(rows) <= COUNT_MAX))

@@ -25,7 +25,7 @@ async def preview_parents(engine: Context, args: PreviewParentsArgs, envelope: E
     """Return the runs whose replay reaches the matching children, with the number of children of each."""
     search = await Search.begin(engine, envelope.namespace)
     criteria = args.filter.at(await engine.store.now())
-    matches, cursor, _ = await search.page(criteria, None, EXAMINED_MAX, newest_first=True)
+    matches, cursor, *_ = await search.page(criteria, None, EXAMINED_MAX, newest_first=True)
 
     ancestors: dict[str, Execution] = {}
     level = matches

@@ -10,6 +10,7 @@ submission order, which never changes, and so finds every execution that matches
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -49,10 +50,11 @@ from flowfabric.engine.operations.lists import (
 )
 from flowfabric.engine.operations.registry import operation
 from flowfabric.engine.operations.reindex import Coverage, coverage_of
+from flowfabric.engine.operations.text_search import SEARCHED_FIELDS, search_text
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Container
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Container
 
     from flowfabric.contracts.filters import ExecutionFilter
     from flowfabric.core.outlines import Outline
@@ -98,6 +100,18 @@ class Plan(msgspec.Struct, frozen=True):
     is_queue: bool = False
     """Whether the rows are sorted in the order in which they will be processed, rather than by time."""
     order: str = ""
+    until: int | None = None
+    """The lowest sort value that is too late to match."""
+
+    def ending_at(self, until: int | str | None) -> Plan:
+        """Return the plan without the rows that a filter's ``until`` rules out.
+
+        That suits an index of submission times too, because no execution ends before it is submitted.
+        """
+        if until is None or self.is_queue:
+            return self
+        covers = (*self.covers, "until") if "since" in self.covers else self.covers
+        return replace(self, until=int(until), covers=covers)
 
 
 class SearchPage(NamedTuple):
@@ -106,6 +120,8 @@ class SearchPage(NamedTuple):
     executions: list[Execution]
     next_cursor: str | None
     looked_back_to: int | None
+    searched: int = 0
+    unreadable: tuple[str, ...] = ()
 
 
 class Scan:
@@ -116,7 +132,9 @@ class Scan:
         self.next_cursor = next_cursor
         self._keep = keep
 
-    async def batches(self, fields: str, among: Container[str] | None = None) -> AsyncIterator[list[Outline]]:
+    async def batches(
+        self, fields: str, among: Container[str] | None = None
+    ) -> AsyncGenerator[list[Outline], None]:
         """Yield each match once, in order, with these fields. If ``among`` is given, load only those ids."""
         rows = self.rows if among is None else [row for row in self.rows if row[1] in among]
         seen = set[str]()
@@ -136,18 +154,27 @@ async def list_execution_summaries(
     engine: Context, args: ListExecutionSummariesArgs, envelope: Envelope
 ) -> ListExecutionsResult:
     """Return a page of summaries of the executions that match a filter."""
-    criteria = args.filter.at(await engine.store.now())
-    criteria = replace(
-        criteria, lane=args.lane_id or criteria.lane, state=args.public_state or criteria.state
-    )
-    search = await Search.begin(engine, envelope.namespace)
-    page = await search.page(criteria, args.cursor, args.limit, newest_first=args.newest_first)
+    page = await list_page(engine, args, envelope.namespace)
     return ListExecutionsResult(
         executions=await summarize(engine, page.executions, with_input=args.with_input),
         total_returned=len(page.executions),
         next_cursor=page.next_cursor,
         looked_back_to=page.looked_back_to,
+        searched=page.searched,
+        unreadable=page.unreadable,
     )
+
+
+async def list_page(engine: Context, args: ListExecutionSummariesArgs, namespace: str | None) -> SearchPage:
+    """Return the whole executions of one page of a list."""
+    criteria = args.filter.at(await engine.store.now())
+    criteria = replace(
+        criteria, lane=args.lane_id or criteria.lane, state=args.public_state or criteria.state
+    )
+    search = await Search.begin(engine, namespace)
+    if criteria.contains is None:
+        return await search.page(criteria, args.cursor, args.limit, newest_first=args.newest_first)
+    return await search.page_with_text(criteria, args)
 
 
 @operation(FindIdsArgs)
@@ -173,7 +200,7 @@ class Search:
         self.namespace = namespace
         self._lanes = lanes
         self._scopes: dict[str, list[str]] = {}
-        self._sizes: dict[tuple[tuple[Scope, ...], int | None], int] = {}
+        self._sizes: dict[tuple[tuple[Scope, ...], int | None, int | None], int] = {}
         self._coverages: list[Coverage] | None = None
 
     @classmethod
@@ -223,6 +250,39 @@ class Search:
             [execution for _, execution in page],
             next_cursor=None if last is None else plan.order + format_cursor(last),
             looked_back_to=None if stopped_at is None or plan.is_queue else stopped_at[0],
+        )
+
+    async def page_with_text(self, criteria: ExecutionFilter, args: ListExecutionSummariesArgs) -> SearchPage:
+        """Return the page of a list whose filter has ``contains``, in the order that ``page`` would use."""
+        if not args.limit:
+            return SearchPage([], None, None)
+        plan, read, keep = await self._prepare(
+            criteria,
+            args.cursor,
+            args.limit,
+            newest_first=args.newest_first,
+            is_complete=criteria.state is None,
+        )
+        kept_rows: dict[str, Row] = {}
+
+        async def keep_with_rows(rows: list[Row], fields: str | None) -> list[tuple[Row, Outline]]:
+            matches = await keep(rows, fields)
+            kept_rows.update((row[1], row) for row, _ in matches)
+            return matches
+
+        rows = await read(row_of(args.cursor), lists.EXAMINED_PER_CALL + 1)
+        scan = Scan(rows[: lists.EXAMINED_PER_CALL], keep_with_rows, None)
+        async with aclosing(scan.batches(SEARCHED_FIELDS)) as batches:
+            found = await search_text(self.engine, batches, args)
+        last = scan.rows[-1] if len(rows) > len(scan.rows) else None
+        if found.stopped_after is not None and kept_rows[found.stopped_after] != rows[-1]:
+            last = kept_rows[found.stopped_after]
+        return SearchPage(
+            await self.load(found.listed),
+            next_cursor=None if last is None else plan.order + format_cursor(last),
+            looked_back_to=None if last is None or plan.is_queue else last[0],
+            searched=found.searched,
+            unreadable=tuple(found.unreadable),
         )
 
     async def scan(
@@ -278,7 +338,7 @@ class Search:
                 if plan.is_queue:
                     since = None if criteria.since is None else int(criteria.since)
                     plan = Plan(self.everywhere(indexes.CREATED), since=since, order=BY_SUBMISSION)
-                read = self.reader(plan)
+                read = self.reader(plan.ending_at(criteria.until))
         read_from = {index for index, _ in plan.scopes}
         has_second_rows = not read_from.isdisjoint((indexes.CREATED, indexes.ACTIVE))
         tested = self._fields_of(criteria) + (" created_at lease" if has_second_rows else "")
@@ -365,6 +425,9 @@ class Search:
         The choice is between the indexes for the filter's state, its kind and its rarest tag. If a cursor is
         given, the search stays in the order that the cursor uses.
         """
+        return (await self._choose_plan(criteria, cursor)).ending_at(criteria.until)
+
+    async def _choose_plan(self, criteria: ExecutionFilter, cursor: str | None) -> Plan:
         if criteria.idempotency_key is not None:
             term = filters.key_term(criteria.idempotency_key)
             return Plan(self.everywhere(indexes.TAGGED, term), order=BY_SUBMISSION)
@@ -377,7 +440,7 @@ class Search:
         if criteria.parent_id is not None:
             parents = await load_executions(self.engine, [criteria.parent_id], self.namespace)
             return Plan([(indexes.CHILDREN, parent.execution_id) for parent in parents])
-        by_state = await self._plan_by_state(criteria)
+        by_state = (await self._plan_by_state(criteria)).ending_at(criteria.until)
         if cursor and not cursor.startswith(BY_SUBMISSION):
             return by_state
         terms = filters.search_terms(criteria.required_tags, retrying=criteria.retrying)
@@ -427,7 +490,7 @@ class Search:
 
     async def _size_of(self, plan: Plan) -> int:
         """Count a plan's rows for a comparison. The counts by state compare the same plans many times."""
-        key = tuple(plan.scopes), plan.since
+        key = tuple(plan.scopes), plan.since, plan.until
         if key not in self._sizes:
             self._sizes[key] = await self.count_rows(plan, ROWS_COMPARED)
         return self._sizes[key]
@@ -505,9 +568,12 @@ class Search:
     def reader(self, plan: Plan, *, newest_first: bool = False) -> Read:
         """Return a function that reads a plan's rows in order."""
         descending = newest_first or not plan.is_queue
-        return lists.merged(self.engine, plan.scopes, descending=descending, upto=plan.since)
+        read = lists.merged(self.engine, plan.scopes, descending=descending, upto=plan.since)
+        end = None if plan.until is None else (plan.until, "")
+        return lambda after, limit: read(after or end, limit)
 
     def _oldest_first(self, plan: Plan, until: int) -> Read:
+        until = until if plan.until is None else min(until, plan.until)
         read = lists.merged(self.engine, plan.scopes, upto=until)
         start = None if plan.since is None else (plan.since, "")
         return lambda after, limit: read(after or start, limit)
@@ -515,13 +581,14 @@ class Search:
     async def count_rows(self, plan: Plan, limit: int) -> int:
         """Count a plan's rows, up to a limit."""
         store, count = self.engine.store, 0
+        end = None if plan.until is None else (plan.until, "")
         for index, scope in plan.scopes:
             if count >= limit:
                 break
             oldest = [] if plan.since is None else await store.read_index(index, scope, limit=1)
-            if oldest and oldest[0][0] < (plan.since or 0):
+            if end or (oldest and oldest[0][0] < (plan.since or 0)):
                 rows = await store.read_index(
-                    index, scope, upto=plan.since, limit=limit - count, descending=True
+                    index, scope, after=end, upto=plan.since, limit=limit - count, descending=True
                 )
                 count += len(rows)
             else:

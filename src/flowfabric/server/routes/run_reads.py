@@ -18,8 +18,9 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.steps import ReadStepsArgs, StepOrder
 from flowfabric.core.projection import project
 from flowfabric.core.state import public_state
-from flowfabric.engine.operations.search import Search
+from flowfabric.engine.operations.search import list_page
 from flowfabric.server.live.runs import RunUpdateSource
+from flowfabric.server.permissions import as_principal
 from flowfabric.server.routes.live import AFTER, live_response
 from flowfabric.server.routes.runs import WAIT, wait_for_run
 from flowfabric.server.routes.views import FILTER_QUERY, PAGE_ROWS, convert_fields, filter_of
@@ -44,6 +45,12 @@ class RunList(msgspec.Struct):
 
     runs: list[RunSummary]
     next_cursor: str | None
+    searched: int | msgspec.UnsetType = msgspec.UNSET
+    """With ``contains``, the number of runs that this request examined."""
+    unreadable: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The ids of those that may have the text in a value that a codec has encoded."""
+    looked_back_to: int | msgspec.UnsetType | None = msgspec.UNSET
+    """With ``contains``, the time that the search has reached, if it has more runs to examine."""
 
 
 @plain_route("GET", "/v1/runs", "list_execution_summaries", returns=RunList, query=FILTER_QUERY | PAGE)
@@ -56,9 +63,12 @@ async def list_runs(request: ApiRequest) -> Response:
     check(args)
     engine.require_running()
     # Search directly: the command's summaries lack some fields, and reading each run would load its result.
-    search = await Search.begin(engine, engine.envelope(None, request.namespace, "").namespace)
-    page = await search.page(args.filter.at(await engine.now()), args.cursor, args.limit)
+    namespace = engine.envelope(None, request.namespace, "").namespace
+    page = await list_page(engine, as_principal(request.principal, args), namespace)
     runs = RunList(list(map(_summary_of, page.executions)), page.next_cursor)
+    if args.filter.contains is not None:
+        runs.searched, runs.looked_back_to = page.searched, page.looked_back_to
+        runs.unreadable = page.unreadable
     return request.respond(await request.masked_value(runs, RunList))
 
 

@@ -86,6 +86,8 @@ _DESCRIPTIONS: Final = {
     "cursor": CURSOR.summary,
     "limit": "maximum number of rows",
     "since": "a duration before now, such as 6h, a date (UTC), an ISO 8601 time, or milliseconds since 1970",
+    "until": "like since, but only runs before this time",
+    "contains": "a text in the input or result, ignoring case; only lists and exports accept it",
     "changed_after": "like since, but applied to the latest state change",
     "held_back": "if true, only runs that a worker could not continue",
     "reason": "a substring of the reason",
@@ -218,7 +220,9 @@ def _parse_parameter(name: str, value: str, hint: Any) -> Any:
     try:
         return msgspec.convert(value.split(",") if _is_list(hint) else value, value_type, strict=False)
     except msgspec.ValidationError as error:
-        raise errors.InvalidInput(field=name, value=value[:64], rule=str(error), rule_is="problem") from error
+        _, _, is_secret = unwrap(value_type)
+        shown = "<redacted>" if is_secret else value[:64]
+        raise errors.InvalidInput(field=name, value=shown, rule=str(error), rule_is="problem") from error
 
 
 def _without_none(hint: Any) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from functools import lru_cache
+from html import escape
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.limits import DAY_MS
@@ -59,6 +60,8 @@ class Panel(NamedTuple):
     """The function that formats a value."""
     is_summed: bool = True
     """Whether the total is stated."""
+    state: str = ""
+    """The state of the runs to which the bars link, if they do."""
 
 
 class Chart(NamedTuple):
@@ -78,8 +81,8 @@ class Chart(NamedTuple):
         """Format the start of a bar in UTC."""
         return _label(self.since + position * self.interval_ms, is_day=self.interval_ms == DAY_MS)
 
-    def rectangles(self, panel: Panel) -> str:
-        """Return a panel's bars as SVG, which contains only numbers and times and so needs no escaping.
+    def rectangles(self, panel: Panel, list_url: str = "") -> str:
+        """Return a panel's bars as SVG, each with a link to its interval of the list at ``list_url``.
 
         A page has thousands of bars, which a template would render too slowly.
         """
@@ -87,18 +90,25 @@ class Chart(NamedTuple):
         for index, value in enumerate(panel.values):
             if value:
                 height = max(3, 100 * value // most)
-                parts.append(
+                bar = (
                     f'<rect x="{10 * index + 1}" y="{100 - height}" width="8" height="{height}">'
                     f"<title>{self.start_of(index)}: {panel.shown(value)}</title></rect>"
                 )
+                parts.append(self._linked(bar, index, list_url) if list_url else bar)
         return "".join(parts)
+
+    def _linked(self, bar: str, index: int, list_url: str) -> str:
+        start = self.since + index * self.interval_ms
+        url = escape(f"{list_url}&since={_typed(start)}&until={_typed(start + self.interval_ms)}")
+        # The path makes a low bar easy to hit. Tab skips the bars, since the list has fields for times.
+        return f'<a href="{url}" tabindex="-1"><path d="M{10 * index} 0h10v100h-10z"/>{bar}</a>'
 
 
 def outcome_panels(bars: Bars, *, is_summed: bool = True) -> list[Panel]:
     """Return the panels of failures and of completions."""
     return [
-        Panel("Failed", bars.failed, "bad", is_summed=is_summed),
-        Panel("Completed", bars.completed, is_summed=is_summed),
+        Panel("Failed", bars.failed, "bad", is_summed=is_summed, state="failed"),
+        Panel("Completed", bars.completed, is_summed=is_summed, state="completed"),
     ]
 
 
@@ -113,6 +123,10 @@ def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> 
         bars.failed[index] += point.failed
         bars.completed[index] += point.completed
     return bars
+
+
+def _typed(at: int) -> str:
+    return f"{datetime.fromtimestamp(at / 1_000, UTC):%Y-%m-%dT%H:%MZ}"
 
 
 @lru_cache(1_024)

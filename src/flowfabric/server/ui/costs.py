@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from flowfabric.contracts.filters import ExecutionFilter
+from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import Amount
 from flowfabric.contracts.reads import DescribeExecutionArgs, ListExecutionSummariesArgs
 from flowfabric.contracts.spending import SumCostsArgs
@@ -36,6 +36,7 @@ CARRIED_BYTES_MAX: Final = 1 << 20
 async def costs(request: PageRequest) -> Context:
     """Show the costs by the tag in ``by``, the largest first, or only the form that asks for the tag."""
     criteria, cursor = filter_of(request), request.query("cursor")
+    refuse_contains(criteria)
     by = request.query("by") or next(iter(criteria.tags), None)
     sums, totals, next_cursor = defaultdict[str, Counter[str]](Counter), Counter[str](), None
     if by is not None:

@@ -28,6 +28,8 @@ FILTERS: Final = (
     "kind",
     "lane",
     "since",
+    "until",
+    "contains",
     "tag",
     "reason",
     "why",
@@ -61,6 +63,8 @@ def filter_query(request: PageRequest) -> dict[str, Any]:
         query = ({"open": "true"} if state == "open" else {"state": state}) | query
     if query.get("held_back", "").lower() in ("false", "0"):
         del query["held_back"]  # It is no condition, so the page must not show it as one.
+    if text := query.get("contains", "").strip():
+        query["contains"] = text  # Pasted text often has a space at its end.
     return query
 
 
@@ -80,37 +84,61 @@ def filter_of(request: PageRequest) -> ExecutionFilter:
     return convert_fields(ExecutionFilter, fields, strict=False)
 
 
-@page("executions", "executions", "list_execution_summaries", query=(*FILTERS, "cursor"))
+@page(
+    "executions",
+    "executions",
+    "list_execution_summaries",
+    query=(*FILTERS, "cursor", "searched", "unreadable"),
+)
 async def executions(request: PageRequest) -> Context:
-    """Show one page of executions, and the count for each state under the same filter."""
-    conditions, state, cursor = (
-        filter_of(request).at(request.now),
-        filter_query(request).get("state", ""),
-        request.query("cursor"),
-    )
+    """Show one page of executions, with the count for each state or the progress of a search for a text."""
+    conditions, filters = filter_of(request).at(request.now), filter_query(request)
+    state, cursor = filters.get("state", ""), request.query("cursor")
+    listing = ListExecutionSummariesArgs(filter=conditions, newest_first=True, with_input=True, cursor=cursor)
+    figures = await (_progress(request, listing) if conditions.contains else _counts(request, listing, state))
+    listed = await request.read(listing)
+    kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
+    return {
+        "filters": filters,
+        "state": state,
+        "listed": listed,
+        "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
+        "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
+        **figures,
+    }
+
+
+async def _counts(request: PageRequest, listing: ListExecutionSummariesArgs, state: str) -> Context:
+    """Count each state under the list's other conditions."""
+    conditions = listing.filter
     rows_max = PAGE_ROWS_MAX if conditions.required_tags or conditions.flow_id else ROWS_COUNTED
     if conditions.parent_id:
         rows_max = CHILDREN_COUNTED
-    listing = ListExecutionSummariesArgs(filter=conditions, newest_first=True, with_input=True, cursor=cursor)
     counting = CountStatesArgs(
         filter=replace(conditions, state=None, retrying=False), by_lane=False, rows_max=rows_max
     )
     listed, counted = await asyncio.gather(request.read(listing), request.read(counting))
     counts = {"": total(counted.states.values()), **counted.states, "retrying": counted.retrying}
-    is_complete = cursor is None and listed.next_cursor is None
+    is_complete = listing.cursor is None and listed.next_cursor is None
     # Replace the queried count with the number of listed rows if this page lists every match, or if it has
     # more rows than the query counted.
     if is_complete or counts[state].count < len(listed.executions):
         counts[state] = CappedCount(count=len(listed.executions), exact=is_complete)
-    kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
+    return {"counts": {name: counts[name] for name in ("", *STATES)}, "held_back": counted.held_back}
+
+
+async def _progress(request: PageRequest, listing: ListExecutionSummariesArgs) -> Context:
+    """Add this page of a search for a text to the totals of the earlier pages, which the URL carries."""
+    listed, unknown = await request.read(listing), CappedCount(count=0, exact=False)
+    progress = {"searched": listed.searched, "unreadable": len(listed.unreadable)}
+    if listing.cursor:
+        progress = {name: count + request.query_number(name, 0) for name, count in progress.items()}
+    # A live page would repeat the scan at every change in the store.
     return {
-        "filters": filter_query(request),
-        "state": state,
-        "listed": listed,
-        "counts": {name: counts[name] for name in ("", *STATES)},
-        "held_back": counted.held_back,
-        "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
-        "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
+        "progress": progress,
+        "counts": dict.fromkeys(("", *STATES), unknown),
+        "held_back": unknown,
+        "live": None,
     }
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from flowfabric.contracts.events import HistoryEvent, OperatorLogPage, ReadOperatorLogArgs
+from flowfabric.contracts.filters import TIME_CONDITIONS
 from flowfabric.contracts.ids import parse_any_execution_id
 from flowfabric.core.instants import shown_time
 from flowfabric.server.routes.views import convert_fields
@@ -89,7 +90,7 @@ def _conditions(stored: str) -> list[str]:
     with suppress(msgspec.DecodeError):
         fields = msgspec.json.decode(stored, type=dict[str, Any])
         tags = [f"tag: {key}={value}" for key, value in fields.pop("tags", {}).items()]
-        fields |= {name: shown_time(fields[name]) for name in ("since", "changed_after") if name in fields}
+        fields |= {name: shown_time(fields[name]) for name in TIME_CONDITIONS if name in fields}
         if "state" in fields:
             fields["state"] = look(fields["state"]).word
         return [*(f"{field_word(name)}: {value}" for name, value in fields.items()), *tags] or ["no filter"]

@@ -8,10 +8,10 @@ const dialog = one("dialog");
 const edited = new WeakSet(); // forms with unsent input
 const answers = new Map(); // form -> the answer that can still be undone
 let latest, activeRequests = 0, pressing = false, stream, refreshTimer, flashTimer;
-let shown = location.pathname + location.search, refreshedAt = 0, clockOffset = 0;
+let shown = location.pathname + location.search, refreshedAt = 0, clockOffset = 0, isLooking = false;
 
 // Fetches a page and merges it into the document. A newer request aborts an older one, except for a POST.
-async function show(address, { body, form, refresh } = {}) {
+async function show(address, { body, form, refresh, replace } = {}) {
   latest?.abort();
   const { signal } = (latest = new AbortController());
   if (!refresh) activeRequests++;
@@ -31,7 +31,7 @@ async function show(address, { body, form, refresh } = {}) {
     if (dialog.contains(form ?? null)) dialog.close();
     if (signal.aborted || (refresh && isBusy())) refreshSoon();
     else {
-      if (!refresh && url.pathname + url.search !== location.pathname + location.search) history.pushState(null, "", url);
+      if (!refresh && url.pathname + url.search !== location.pathname + location.search) history[replace ? "replaceState" : "pushState"](null, "", url);
       merge(page);
     }
     if (body) showFlash(...one("#flash", page).childNodes);
@@ -65,6 +65,20 @@ function merge(page) {
   shown = location.pathname + location.search;
   if (!keepsStream) listen(live);
   decorate();
+}
+
+// Each request searches only some runs, so follow the cursor up to the next match. A second click stops that.
+async function keepLooking(link) {
+  isLooking = !isLooking;
+  if (!isLooking) return;
+  for (let replace = false; isLooking; replace = true) {
+    const address = link.href;
+    link.textContent = "Stop";
+    await show(address, { replace });
+    link = one("#keep-looking");
+    if (!link || location.href !== address || one("#main .row")) isLooking = false;
+  }
+  link?.replaceChildren("Keep looking");
 }
 
 function openDialog(main) {
@@ -206,6 +220,7 @@ addEventListener("click", (event) => {
   for (const menu of all(".menu[open]")) menu.open = menu.contains(event.target);
   if (!control || event.ctrlKey || event.metaKey || event.shiftKey) return;
   if (control.matches("[data-dialog], [data-in-place]")) show(control.href);
+  else if (control.id === "keep-looking") keepLooking(control);
   else if (control.matches("dialog [data-close]")) dialog.close();
   else if (control.matches(".undo button") && answers.has(control.form)) {
     setPending(control.form, false);

@@ -251,6 +251,7 @@ def _filter(draw: Draw) -> ExecutionFilter:
         state=draw.pick((None, PublicState.FAILED, PublicState.WAITING)),
         tags=like.tags,
         since=draw.pick((None, "1m")),
+        until=like.completed_at if like.attempt_count > 1 else None,
         held_back=like.hold_back is not None,
     )
 

@@ -1,0 +1,33 @@
+"""``--until`` and ``--contains``."""
+
+import pytest
+
+from flowfabric.cli import main
+from flowfabric.sync import FlowFabric
+from tests.support.codecs import CLASSIFIED, EncryptClassified
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def url(tmp_path):
+    url = f"sqlite:///{tmp_path}/work.db"
+    with FlowFabric(url, codec=EncryptClassified()) as ff:
+        ff.submit_many("mail", ["ada@example.org", "bo@example.org", CLASSIFIED])
+    return url
+
+
+@pytest.mark.parametrize("verb", ["list", "export"])
+def test_a_search_prints_its_matches_and_notes_what_it_could_not_read(url, capsys, verb):
+    assert main([verb, "--url", url, "--contains", "ADA@"]) == 0
+    out, err = capsys.readouterr()
+    assert out.count("mail") == 1
+    assert "input or result: 1." in err
+
+
+def test_a_bulk_action_applies_and_shows_until(url, capsys):
+    main(["cancel", "--url", url, "--until", "1h", "--yes"])
+    main(["cancel", "--url", url, "--until", "2999-01-01"])
+    assert "--until '2999-01-01" in capsys.readouterr().err
+    with FlowFabric(url) as ff:
+        assert ff.runs(state="open").count() == 3
