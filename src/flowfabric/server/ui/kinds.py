@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
@@ -12,6 +13,8 @@ from flowfabric.contracts.tallies import (
     ListKindsArgs,
     ReadKindHistoryArgs,
 )
+from flowfabric.core.indexes import CREATED, DECLARATIONS, KINDS, SEPARATOR, kind_scope
+from flowfabric.engine.operations.lists import load_outlines, members, namespaces_in
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.charts import Bars, Chart, Panel, outcome_panels
 from flowfabric.server.ui.formats import duration
@@ -20,6 +23,8 @@ from flowfabric.server.ui.routing import Context, page
 
 PERIODS: Final = ("1h", "6h", "24h", "7d", "30d")
 ROW_BARS_MAX: Final = 31
+NAMES_MAX: Final = 1_000
+"""The number of handlers without figures that are listed. The page says if there are more."""
 NOTABLE_FACTOR: Final = 1.5
 """The growth from which a figure is marked. Durations are accurate within 25%, so less may be rounding."""
 NOTABLE_MS: Final = 100
@@ -74,7 +79,10 @@ async def kinds(request: PageRequest) -> Context:
     since, kind = request.query("since") or "24h", request.query("kind")
     history = await request.read(convert_fields(ReadKindHistoryArgs, {"since": since, "timed_kind": kind}))
     listed = await request.read(convert_fields(ListKindsArgs, {"since": since}, strict=False))
+    names = await _other_names(request, {one.kind for one in listed.kinds})
     return {
+        "names": names[:NAMES_MAX],
+        "has_more_names": len(names) > NAMES_MAX,
         "since": since,
         "periods": PERIODS,
         "listed": listed,
@@ -90,6 +98,26 @@ async def kinds(request: PageRequest) -> Context:
         "rule_example": RULE_EXAMPLE,
         "live": {"tallies": 1},
     }
+
+
+async def _other_names(request: PageRequest, known: set[str]) -> list[str]:
+    """Return the other kinds that are published or have runs. At most one run of each kind is read."""
+    engine, limit = request.engine, len(known) + NAMES_MAX + 1
+    store, names = engine.store, set(known)
+    for namespace in await namespaces_in(engine, DECLARATIONS, request.namespace):
+        rows = await store.read_index(DECLARATIONS, namespace, limit=limit)
+        names.update(member.rpartition(" ")[0] for member in members(rows))
+    for namespace in await namespaces_in(engine, CREATED, request.namespace):
+        if len(names) >= limit:
+            break
+        # A scope has only the digest of its kind, so an unknown name comes from one of its runs.
+        scopes = set(await store.index_scopes(KINDS, namespace + SEPARATOR, limit=limit))
+        scopes -= {kind_scope(namespace, name) for name in names}
+        firsts = await asyncio.gather(*(store.read_index(KINDS, scope, limit=1) for scope in scopes))
+        ids = [member for rows in firsts for member in members(rows)]
+        runs = await load_outlines(engine, ids, namespace, "execution_kind")
+        names.update(run.execution_kind for run in runs.values())
+    return sorted(names - known)
 
 
 def _chart(history: KindHistory, kind: str | None) -> Chart | None:
