@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.ids import (
@@ -60,6 +60,8 @@ class HandlerDeclaration(Value):
     quota_key_template: KeyTemplate | None = None
     places: Places = 1
     """How many runs may hold the lock at once."""
+    shown_defaults: dict[Text, Text] = field(default_factory=dict)
+    """The defaults that forms show, by parameter. They are never filled into an input."""
 
 
 class DeclarationPublished(Value):

@@ -18,6 +18,7 @@ from flowfabric.contracts.declarations import (
 from flowfabric.contracts.limits import JSON_CHARS_MAX, TEXT_CHARS_MAX
 from flowfabric.core.rules.submissions import clamp_priority
 from flowfabric.engine.outages import LOCKED_RETRY_S, FaultLog, is_locked
+from flowfabric.handlers.defaults import shown_defaults
 from flowfabric.handlers.signatures import underlying_function
 from flowfabric.handlers.templates import TemplateKey
 from flowfabric.util.user_warnings import warn
@@ -164,6 +165,7 @@ def declaration_of(handler: Handler[..., Any], carried_tags: tuple[str, ...] = (
         policy=handler.policy,
         lock=handler.lock if isinstance(handler.lock, str) else None,
         places=handler.places,
+        shown_defaults=shown_defaults(handler.function, handler.parameters),
         overlap=handler.overlap,
         carried_tags=carried_tags,
         arguments_schema="" if signature.binding.lists_arguments else signature.arguments_schema,

@@ -81,6 +81,10 @@ async def app(site, monkeypatch):
     async def tip(task: Task) -> str:
         return str((await task.wait_for_signal("tip", payload_type=Decimal)).payload)
 
+    @ff.handler
+    async def ship(order: int, carrier: str = "DHL", fee: Decimal = Decimal(0), insured: bool = True) -> str:
+        return f"{order} {carrier} {fee} {insured}"
+
     async with ff, ff.worker():
         yield ff, requests
 
@@ -217,3 +221,18 @@ async def test_checking_an_amount_does_not_send_it(app, open_page):
     await button(page, "Undo").click()
     await page.reload()
     await expect(button(page, "Approve")).to_be_visible()
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "second", "result"),
+    [("ship", "Order", "Fee", "7 DHL 1250.50 True"), ("order", "Number", "Price", "7 1250.50")],
+)
+async def test_typing_replaces_a_default(app, open_page, *, kind, first, second, result):
+    page = await open_page(f"/ui/start?kind={kind}&ns=numbers")
+    if kind == "ship":
+        await expect(page.get_by_label("Carrier")).to_have_accessible_description("Default: DHL")
+    for label, typed in ((first, "7"), (second, "1.250,50")):
+        await page.get_by_label(label, exact=True).click(delay=50)
+        await page.keyboard.type(typed)
+    await button(page, "Start").click()
+    await expect(page.locator("#result")).to_contain_text(result)

@@ -104,7 +104,7 @@ class Form:
                 root,
                 known.get(name, Schema()),
                 prefix + name,
-                name.replace("_", " ").strip().capitalize() or name,
+                label_of(name),
                 current=member.value if member else None,
                 is_required=name in top.required,
                 shows_escapes=shows_escapes,
@@ -211,6 +211,11 @@ def field_errors(fields: Iterable[FormField], error: Exception) -> dict[str, str
         if re.match(rf"\.{re.escape(name.removesuffix('.' + WHOLE))}($|[.\[])", path):
             return {name: error.rule[match.start() :] if match[0].endswith((" ", "missing")) else error.rule}
     return {}
+
+
+def label_of(name: str) -> str:
+    """Return the label of the field for a property or a parameter."""
+    return name.replace("_", " ").strip().capitalize() or name
 
 
 def members_of(text: str) -> dict[str, Member]:

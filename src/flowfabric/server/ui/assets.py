@@ -19,6 +19,7 @@ ASSETS: Final = {
     "page.js": "text/javascript",
     "timeline.css": "text/css",
     "timeline.js": "text/javascript",
+    "defaults.js": "text/javascript",
     "graph.js": "text/javascript",
     "vendor/idiomorph.min.js": "text/javascript",
     "vendor/dagre.min.js": "text/javascript",

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric.core.payloads.declared_inputs import declared_signature
 from flowfabric.core.payloads.input_bindings import UNBOUND, Input, Signature, current_binding
 from flowfabric.core.payloads.payload_edits import with_marks_of
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, embedded, split_labels
-from flowfabric.server.forms import InvalidForm
-from flowfabric.server.forms.payloads import FIELDS_MAX, Form, members_of, object_of
+from flowfabric.server.forms import WHOLE, FormField, InvalidForm
+from flowfabric.server.forms.payloads import FIELDS_MAX, Form, label_of, members_of, object_of
 from flowfabric.server.forms.schemas import parse_schema
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
@@ -50,10 +52,20 @@ class ArgumentsForm(PayloadForm):
             request, "input", schema, current=stored.payload if stored else None, is_optional=is_optional
         )
         self._names, self._further = own.names, None
+        defaults = {} if declaration is None else declaration.shown_defaults
+        if is_listed or own.lists_arguments:
+            self.fields = [_with_default(field, defaults.get(field.name)) for field in self.fields]
+        elif is_first and own.positional and [field.name for field in self.fields] == [WHOLE]:
+            name = own.positional[0]
+            self.fields = [_with_default(replace(self.fields[0], label=label_of(name)), defaults.get(name))]
         if is_first and self.fields and signature.arguments_schema and 1 < len(own.names) <= FIELDS_MAX:
             root = parse_schema(signature.arguments_schema)
             self._further = Form(root, root, omitted=own.names[:1], prefix=FURTHER)
-            self.fields = [*self.fields, *self._further.fields()]
+            further = (
+                _with_default(field, defaults.get(field.name.removeprefix(FURTHER)))
+                for field in self._further.fields()
+            )
+            self.fields = [*self.fields, *further]
 
     def read(self) -> tuple[bytes, str]:
         """Return the input and its encoding. If a further argument was set, it lists arguments by name."""
@@ -70,3 +82,10 @@ class ArgumentsForm(PayloadForm):
         first = b"{}" if is_omitted else embedded({}, self._names[0], payload, encoding)
         members = members_of(split_labels(first)[0].decode()) | further
         return with_marks_of(first, object_of(members).encode()), ARGUMENTS
+
+
+def _with_default(field: FormField, default: str | None) -> FormField:
+    """Name a parameter's default below its field. The field stays empty, so the worker's default applies."""
+    if default is None or field.default:
+        return field
+    return replace(field, description=f"{field.description}\nDefault: {default}".lstrip())
