@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -11,6 +11,9 @@ from flowfabric.core.explain.facts import Facts, Reason, ending
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution
+
+OPENING: Final = "Held back, because a worker could not continue the run"
+NEXT_TRY: Final = "For its next try, "
 
 
 def explain_held_back(facts: Facts, cause: str, retry_at: int) -> Reason:
@@ -28,16 +31,17 @@ def with_hold_back(reason: Reason, execution: Execution) -> Reason:
     return replace(
         reason,
         sentence=f"{held.sentence} {reason.sentence}",
-        advice=f"{held.advice} For its next try, {reason.advice[:1].lower()}{reason.advice[1:]}",
+        advice=f"{held.advice} {NEXT_TRY}{reason.advice[:1].lower()}{reason.advice[1:]}",
         details=reason.details | held.details,
     )
 
 
 def _held_back(execution: Execution, cause: str) -> Reason:
-    sentence = f"Held back, because a worker could not continue the run{ending(cause)}"
+    sentence = f"{OPENING}{ending(cause)}"
     # The cause may also be an outage of a codec or of a dependency, which only its text tells.
     advice = "Fix the cause. If it is the code, deploy code that fits, which continues the run at once."
     details: dict[str, Detail] = {"times": execution.held_back_count, "held_back": True}
+    details["cause"] = sentence[len(f"{OPENING}: ") :]
     if execution.has_unfit_input:
         advice = "Replay the run with a corrected input, or deploy code that fits."
     if execution.if_waived:

@@ -531,6 +531,8 @@ class Execution(Record, rename=SHORT_NAMES):
 
     The delay before the next try grows with this count.
     """
+    held_back_since: int = 0
+    """The time of the first of those hold-backs, or 0 if it was not recorded."""
     held_back_by: str = ""
     """The release of the worker code that most recently could not continue the execution."""
     is_strictness_waived: bool = False

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from flowfabric.contracts.bulk import BulkAct, BulkPreview, ParentOfMatches, PreviewParentsArgs
 from flowfabric.server.ui.formats import number
+from flowfabric.server.ui.held_back import shown_states
 
 if TYPE_CHECKING:
     from flowfabric.contracts.filters import ExecutionFilter
@@ -46,6 +47,7 @@ async def with_alternatives(
 
     found = await request.read(PreviewParentsArgs(filter=conditions))
     context = {**dialog.context, "found": found, "groups": _failure_groups(found.parents)}
+    context["shown"] = await shown_states(request, (parent.run for parent in found.parents))
     dialog = replace(dialog, template="bulk_parents", context=context)
     if act is BulkAct.REPLAY and not preview.count:
         count = preview.children_left_out

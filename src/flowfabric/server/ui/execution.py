@@ -27,6 +27,7 @@ from flowfabric.contracts.spending import ReadCostArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.core.explain.endings import reason_words
+from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.history import read_logs
 from flowfabric.server.ui.inbox import form_of
 from flowfabric.server.ui.lanes import NEEDS_OPERATOR
@@ -94,7 +95,8 @@ async def execution(request: PageRequest) -> Context:
         "run": run,
         "is_over": is_over,
         "explanation": explanation,
-        "needs_operator": explanation.code in NEEDS_OPERATOR or "held_back" in explanation.details,
+        "needs_operator": explanation.code in NEEDS_OPERATOR,
+        "shown": await shown_states(request, [run]),
         "has_unfit_input": has_unfit_input(explanation),
         "is_retrying": await _is_retrying(request, run),
         "failure": reason_words(run.failure_reason),

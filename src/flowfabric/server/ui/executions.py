@@ -15,6 +15,7 @@ from flowfabric.contracts.reads import ListExecutionSummariesArgs, ListLanesArgs
 from flowfabric.server.routes.exports import export_response
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.formats import STATES, total
+from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.lanes import WORKERS
 from flowfabric.server.ui.request import LANES_MAX, PageRequest
 from flowfabric.server.ui.routing import Context, page, route
@@ -102,6 +103,7 @@ async def executions(request: PageRequest) -> Context:
         "filters": filters,
         "state": state,
         "listed": listed,
+        "shown": await shown_states(request, listed.executions),
         "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
         "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
         **figures,

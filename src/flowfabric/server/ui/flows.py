@@ -18,6 +18,7 @@ from flowfabric.contracts.flows import (
     ReplayFlowArgs,
 )
 from flowfabric.server.ui.formats import STATES, look, number
+from flowfabric.server.ui.held_back import HELD_BACK, shown_states
 from flowfabric.server.ui.replay_choices import with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
@@ -27,7 +28,9 @@ BOXES_MAX: Final = 60
 
 A graph with more boxes is simplified to one box per execution kind at each dependency depth.
 """
-_URGENCY: Final = {state: rank for rank, state in enumerate(STATES)}
+_URGENCY: Final = {
+    state: rank for rank, state in enumerate(dict.fromkeys(("failed", "expired", HELD_BACK, *STATES)))
+}
 
 
 class Box(NamedTuple):
@@ -53,28 +56,32 @@ async def flow(request: PageRequest) -> Context:
     """
     snapshot = await request.read(DescribeFlowArgs(flow_id=request.path_id("flow_id")))
     graph = await request.read(ReadFlowGraphArgs(flow_id=snapshot.flow_id))
-    boxes = boxes_of(graph)
-    members = sorted(graph.members, key=lambda member: _URGENCY[member.public_state])
+    shown = await shown_states(request, graph.members)
+    boxes = boxes_of(graph, shown)
+    members = sorted(graph.members, key=lambda member: _URGENCY[shown[member.execution_id]])
     chosen = request.query_number("box", len(boxes))
     is_over = snapshot.public_flow_state in ENDED and all(member.public_state in ENDED for member in members)
     return {
         "flow": snapshot,
         "boxes": boxes,
-        "states": Counter(member.public_state for member in members),
+        "shown": shown,
+        "states": Counter(shown[member.execution_id] for member in members),
         "is_box": chosen < len(boxes),
         "members": boxes[chosen].members
         if chosen < len(boxes)
-        else [member for member in members if look(member.public_state).tone],
+        else [member for member in members if look(shown[member.execution_id]).tone],
         "is_over": is_over,
         "live": None if is_over else {},
     }
 
 
-def boxes_of(graph: FlowGraph) -> list[Box]:
+def boxes_of(graph: FlowGraph, shown: dict[str, str] | None = None) -> list[Box]:
     """Group a flow's members into the boxes of its graph, and return the boxes in topological order.
 
     Members share a box if they have the same kind, the same upstream members and the same downstream members.
+    ``shown`` has the members' states by id, if they differ from those in the graph.
     """
+    shown = shown or {member.execution_id: member.public_state for member in graph.members}
     members = {member.execution_id: member for member in graph.members}
     upstreams: dict[str, set[str]] = {key: set() for key in members}
     downstreams: dict[str, set[str]] = {key: set() for key in members}
@@ -96,9 +103,11 @@ def boxes_of(graph: FlowGraph) -> list[Box]:
     position = {key: index for index, group in enumerate(groups) for key in group}
     boxes = []
     for group in groups:
-        inside = sorted((members[key] for key in group), key=lambda member: _URGENCY[member.public_state])
+        inside = sorted(
+            (members[key] for key in group), key=lambda member: _URGENCY[shown[member.execution_id]]
+        )
         after = sorted({position[other] for key in group for other in upstreams[key]})
-        boxes.append(Box(inside, Counter(member.public_state for member in inside), after))
+        boxes.append(Box(inside, Counter(shown[member.execution_id] for member in inside), after))
     return boxes
 
 

@@ -71,6 +71,8 @@ class Counted(Protocol):
 
 def look(state: str) -> Look:
     """Return the display style for the state or outcome of a run, a flow or a bulk action."""
+    if state == "held_back":  # It is not in STATES, which also lists the values of the state filter.
+        return Look("held back", "alert", "ask")
     like = {"running": "active", "open": "active", "done": "completed", "success": "completed"}
     return STATES.get(like.get(state, state)) or Look(state.replace("_", " "), "dash")
 

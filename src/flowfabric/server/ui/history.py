@@ -10,6 +10,7 @@ from flowfabric.contracts.logs import ReadLogsArgs
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.steps import ReadStepsArgs
 from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import Context, page
 
@@ -27,8 +28,10 @@ async def steps(request: PageRequest) -> Context:
     command = convert_fields(
         ReadStepsArgs, {"execution_id": request.execution_id, "limit": STEPS_PER_PAGE, **fields}, strict=False
     )
+    run = await request.read(ReadRunArgs(execution_id=request.execution_id))
     return {
-        "run": await request.read(ReadRunArgs(execution_id=request.execution_id)),
+        "run": run,
+        "shown": await shown_states(request, [run]),
         "order": command.order,
         "listed": await request.read(command),
         "live": None,
@@ -46,6 +49,7 @@ async def logs(request: PageRequest) -> Context:
     is_final = run.public_state in ENDED or request.query("cursor")
     return {
         "run": run,
+        "shown": await shown_states(request, [run]),
         "live": None if is_final else {"level": request.query("level")},
         **await _records(request),
     }

@@ -14,6 +14,7 @@ from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.charts import bars_of
+from flowfabric.server.ui.held_back import notice_of
 from flowfabric.server.ui.request import LANES_MAX, FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 
@@ -48,6 +49,13 @@ class StalledQueue(NamedTuple):
     lane: LaneCounts
     state: PublicState
     explanation: Explanation
+
+    @property
+    def advice(self) -> str:
+        """What to do about the queue. A held-back run's remedies are on its own page."""
+        if held := notice_of(self.explanation):
+            return held.next_try or "Its first run is held back."
+        return self.explanation.would_change_it
 
 
 async def live_workers(request: PageRequest) -> object:
@@ -98,7 +106,7 @@ async def lanes(request: PageRequest) -> Context:
     )
     failed = {(lane.namespace, lane.lane_id): lane.states["failed"] for lane in failures.lanes}
     advice = {
-        (stalled.lane.namespace, stalled.lane.lane_id): stalled.explanation.would_change_it
+        (stalled.lane.namespace, stalled.lane.lane_id): stalled.advice
         for stalled in await stalled_queues(request)
     }
     rows = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.locks import ListLockQueueArgs, ListLocksArgs, LocksPage, ReadLockArgs
 from flowfabric.server.routes.views import convert_fields
+from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import Context, page
 
@@ -22,6 +23,7 @@ async def locks(request: PageRequest) -> Context:
         "listed": listed,
         "name": name,
         "lock": None,
+        "shown": await shown_states(request, (one.holder for one in listed.locks if one.holder)),
         "live": {"name": name, "cursor": request.query("cursor")},
     }
     if name is None or len(listed.locks) != 1:
@@ -38,5 +40,6 @@ async def locks(request: PageRequest) -> Context:
         "lock": lock,
         "holders": holders,
         "explanation": explanation,
+        "shown": await shown_states(request, holders),
         "queue": [run for run in runs if run.execution_id not in holder_ids],
     }

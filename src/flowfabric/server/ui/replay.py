@@ -72,13 +72,13 @@ async def replay(request: PageRequest) -> Dialog:
 
     dialog = Dialog(
         title=f"Correct the input of {kind}" if is_held else f"Replay {kind}?",
-        text=explanation.sentence if is_held else "",
         button="Continue with this input" if is_held else "Replay",
         act=act,
         form=form,
         template="replay_execution",
         context={
             "is_held": is_held,
+            "explanation": explanation,
             "has_completed": run.public_state == "completed",
             "misfits_journal": JOURNAL_MISFIT in explanation.sentence,
             "seen": seen or current,

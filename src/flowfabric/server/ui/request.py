@@ -27,6 +27,7 @@ from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path, compressed
+from flowfabric.server.ui.held_back import notice_of, sentences
 from flowfabric.server.ui.tags import shown_tags, with_tag
 
 if TYPE_CHECKING:
@@ -265,4 +266,5 @@ def _templates() -> jinja2.Environment:
     functions = inspect.getmembers(formats, inspect.isfunction)
     templates.filters.update(functions, utc=shown_time, short=short_execution_id)
     templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
+    templates.filters.update(notice=notice_of, sentences=sentences)
     return templates

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from flowfabric.contracts.reads import ReadExecutionStateArgs
 from flowfabric.contracts.schedules import (
     DescribeScheduleArgs,
     ListSchedulesArgs,
@@ -13,6 +12,7 @@ from flowfabric.contracts.schedules import (
     TriggerScheduleArgs,
 )
 from flowfabric.core.cron import for_display
+from flowfabric.server.ui.held_back import read_states
 from flowfabric.server.ui.overrides import removal_dialog
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
@@ -28,10 +28,8 @@ async def schedules(request: PageRequest) -> Context:
 async def schedule(request: PageRequest) -> Context:
     """Show a schedule and the states of its recent runs."""
     info = await _read_schedule(request)
-    runs = [
-        (run, await request.execute(ReadExecutionStateArgs(execution_id=run.execution_id)))
-        for run in info.runs
-    ]
+    states = await read_states(request, (run.execution_id for run in info.runs))
+    runs = [(run, states.get(run.execution_id)) for run in info.runs]
     return {"schedule": info, "runs": runs, "zone": for_display(info.timing).tz}
 
 

@@ -127,6 +127,8 @@ def hold_back_execution(work: Work, args: HoldBackExecutionArgs) -> HoldBackExec
     yield_lease(work, execution, HELD_BACK, blocker)
     execution.hold_back = HoldBack(reason=args.reason, if_waived=args.if_waived)
     execution.held_back_count, execution.held_back_by = times + 1, args.release
+    if not (times and execution.held_back_since):
+        execution.held_back_since = work.now
     execution.has_unfit_input = args.reason.startswith((INPUT_MISFIT, JOURNAL_MISFIT))
     if not args.has_begun:
         execution.set_version(0)

@@ -17,8 +17,8 @@ from flowfabric.core.journal.roles import Role, role_of, step_title
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.core.records import FailedSpan, JournalRecord, Waitpoint, child_number
 from flowfabric.core.rules.journal import journal_entry
-from flowfabric.core.state import public_state
 from flowfabric.server.ui.formats import amounts, look
+from flowfabric.server.ui.held_back import shown_state
 from flowfabric.server.ui.timeline.calls import ROLLBACK
 from flowfabric.server.ui.timeline.spans import FAILED_OUTCOMES, Activity, is_awaited, item_spans
 
@@ -95,7 +95,7 @@ def group_name(branch_name: str) -> str:
 
 def child_caption(story: Story, child: Execution) -> Caption:
     """Return the caption of one child."""
-    style, spent = look(public_state(child)), amounts(story.spent.get(child.execution_id, {}))
+    style, spent = look(shown_state(child)), amounts(story.spent.get(child.execution_id, {}))
     has_failed = child.outcome in FAILED_OUTCOMES
     state = f"{style.word}: {reason_words(child.failure_reason)}" if has_failed else style.word
     details = ("" if state == "completed" else state, spent)

@@ -9,8 +9,8 @@ import msgspec
 from flowfabric.contracts.explaining import ExplainExecutionArgs, WaitingReason
 from flowfabric.core.journal.roles import role_of
 from flowfabric.core.records import Execution, JournalRecord
-from flowfabric.core.state import public_state
 from flowfabric.server.ui.formats import look, number
+from flowfabric.server.ui.held_back import HELD_BACK, shown_state
 from flowfabric.server.ui.timeline.calls import (
     ROLLBACK,
     Item,
@@ -104,7 +104,7 @@ class RowBuilder:
         execution = story.execution
         attempts = number(execution.attempt_count, "attempt") if execution.attempt_count > 1 else ""
         caption = Caption(
-            step=execution.execution_kind, detail=attempts, tone=look(public_state(execution)).tone
+            step=execution.execution_kind, detail=attempts, tone=look(shown_state(execution)).tone
         )
         own = Row(
             id=row_id(execution.identity, "own"),
@@ -133,8 +133,15 @@ class RowBuilder:
     async def _present(self, story: Story, rows: list[Row]) -> Row | None:
         """Return a row for what an open execution is doing, unless the row of a call shows that."""
         execution = story.execution
-        explanation = await self._request.execute(ExplainExecutionArgs(execution_id=execution.identity))
         spans = [span for row in rows for span in row.spans]
+        if shown_state(execution) == HELD_BACK:
+            # A try may have run further steps before it was held back again.
+            worked_at = max((span.end for span in spans if span.activity is Activity.WORK), default=0)
+            since = max(execution.held_back_since or execution.last_transition_at, worked_at)
+            tries = f"{execution.held_back_count:,} tries" if execution.held_back_count > 1 else ""
+            span = Span(min(story.now, since), story.now, Activity.AWAITED)
+            return _plain_row(story, "now", Caption(prefix="Held back", detail=tries, tone="ask"), span)
+        explanation = await self._request.execute(ExplainExecutionArgs(execution_id=execution.identity))
         is_ongoing = any(span.activity in (Activity.AWAITED, Activity.RUNNING) for span in spans)
         code = None if explanation is None else explanation.code
         if code is WaitingReason.RUNNING:
