@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx
@@ -9,6 +10,7 @@ import pytest
 
 from flowfabric import Depends, FlowFabric, SyncTask, Task
 from flowfabric.integrations.httpx import http_client
+from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.ordering import expected
 from flowfabric.worker.debugging import following
 from tests.support.recordings import debug_both_ways
@@ -79,6 +81,13 @@ async def test_a_run_is_followed_to_its_wait_and_then_to_its_failed_step(ff, deb
 async def with_cleanup(task):
     try:
         await task.step("charge", fail)
+    finally:
+        await task.step("clean", act)
+
+
+async def with_cleanup_after_map(task):
+    try:
+        await task.map(lambda number: 1 / act(number), [1, 0, 2])
     finally:
         await task.step("clean", act)
 
@@ -158,6 +167,7 @@ ENDINGS = {
     "tries": (lambda task: task.with_options(retries=2).step("charge", fail), "failed_step"),
     "nested": (lambda task: task.step("outer", task.step, "inner", fail), "failed_step"),
     "map": (lambda task: task.map(lambda number: 1 / act(number), [1, 0, 2]), "failed_step"),
+    "cleanup after a map": (with_cleanup_after_map, "failed_step"),
     "tolerant map": (lambda task: task.map(act, [1, 0], return_exceptions=True), "returned"),
     "failed child": (lambda task: task.map("child", [1, 0]), "raised"),
     "open child": (lambda task: task.call("child", -1), "wait"),
@@ -337,6 +347,73 @@ async def test_a_pause_in_one_branch_does_not_change_the_order(ff, sim, debug, m
     pause_s = 0.4
     monkeypatch.setattr(expected, "OUTSIDE_S", 0.3)
     assert (await debug(run)).value == ["slow", "late"]
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("place", ["before the step", "at the step", "in another branch"])
+async def test_a_timeout_that_did_not_fire_does_not_cancel_the_failed_step(ff, sim, debug, place):
+    limits = {}
+
+    async def beside():
+        await asyncio.sleep(0.01)
+        async with asyncio.timeout(limits.get("in another branch")):
+            await asyncio.sleep(60)
+
+    async def body(task):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(beside())
+            async with asyncio.timeout(limits.get("before the step")):
+                time.sleep(0.02)  # noqa: ASYNC251 - as a breakpoint does
+                await task.step("second", act)
+                async with asyncio.timeout(limits.get("at the step")):
+                    await task.step("charge", fail)
+
+    run = await register(ff, body).submit("order")
+    await sim.settle()
+    limits[place] = 0.01
+    assert (await debug(run)).kind == "failed_step"
+
+
+@pytest.mark.realtime
+async def test_the_wait_for_a_thread_pool_counts_towards_the_grace(ff, sim, debug, monkeypatch):
+    @ff.handler(retries=0)
+    def order(task: SyncTask):
+        with ThreadPoolExecutor(1) as pool:
+            charge = pool.submit(task.step, "charge", fail)
+            task.gather(lambda: (charge.exception(), task.step("clean", act)))
+            charge.result()
+
+    async def counted(self):
+        waits.append(self.has_pool_threads)
+        await settle(self)
+
+    run, waits, settle = await ff.submit(order), [], HandlerRun.settle
+    await sim.settle()
+    monkeypatch.setattr(HandlerRun, "settle", counted)
+    assert (await debug(run)).kind == "failed_step"
+    assert 0 < sum(waits) < 2 * following.GRACE_S / following.POLL_S
+
+
+@pytest.mark.realtime
+async def test_a_dry_run_waits_for_the_threads_that_still_need_its_event_loop(ff, debug):
+    running = []
+
+    @ff.handler(retries=0)
+    def order(task: SyncTask):
+        def pooled():
+            running.append(task)
+            try:
+                with ThreadPoolExecutor(1) as pool:
+                    pool.submit(task.step, "fails too", fail)
+                    pool.submit(time.sleep, 0.1)
+                    pool.submit(task.step, "late", act)
+            finally:
+                running.remove(task)
+
+        task.gather(pooled, lambda: task.step("charge", fail))
+
+    assert (await debug(await ff.submit(order))).kind == "failed_step"
+    assert running == []
 
 
 @pytest.mark.library

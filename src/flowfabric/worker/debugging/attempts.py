@@ -179,9 +179,8 @@ class LatestAttempt:
         if (failed := self._last_events.failed_call) and failed[0] == name:
             return failed[1] == ordinal
         name = unescape(name)
-        return self.has_raised and (
-            self.failed_step == name or self.failed_step.startswith(f"{name}[{ordinal}] > ")
-        )
+        insides = f"{name}[{ordinal}] > ", f"{name}[{ordinal}]/"  # of a step, and of a group such as a map
+        return self.has_raised and (self.failed_step == name or self.failed_step.startswith(insides))
 
     async def now(self) -> int:
         """Return the time at which the attempt ended, or else the time of the recording."""

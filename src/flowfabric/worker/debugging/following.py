@@ -28,8 +28,9 @@ from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.errors import JournalMismatch
+from flowfabric.reruns.activity import THREADS_S
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.calls import SLEEP, current_call
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.step_values import step_value
@@ -256,6 +257,9 @@ class _Follower(ReadOnlyEngine):
 
     async def _block(self) -> NoReturn:
         self._blocked.append(call := current_call.get())
+        if self._runtime is not None and isinstance(call, JournalCall) and self._is_failed_step(call):
+            self._runtime.journal.root_log.gate.timers.fires_timeouts = False
+            self._cancel_unrecorded_timeouts()
         try:
             await super()._block()
         finally:
@@ -270,6 +274,21 @@ class _Follower(ReadOnlyEngine):
         self._open[cast("JournalCall", call)] = copy_context()
         if roles.split(key_of(call)[0])[1] == "map":
             self._maps[key_of(call)] = cast("JournalCall", call)
+        if self._is_failed_step(call):
+            self._cancel_unrecorded_timeouts()
+
+    def _is_failed_step(self, call: Call) -> bool:
+        assert self._runtime is not None
+        key = key_of(call)
+        return self._attempt.has_failed_in(*key) and key not in self._runtime.journal.recorded
+
+    def _cancel_unrecorded_timeouts(self) -> None:
+        """Keep the dry run's own duration from cancelling the failed step, which never returns here."""
+        assert self._runtime is not None
+        gate = self._runtime.journal.root_log.gate
+        for timer in list(gate.timers.pending.values()):
+            if timer.kind != SLEEP and timer.due_at is None and timer.key not in gate.order.listed:
+                timer.cancel()
 
     def leave(self, call: Call) -> None:
         self._open.pop(cast("JournalCall", call), None)
@@ -301,7 +320,7 @@ class _Follower(ReadOnlyEngine):
 
         Time is counted in polls, so that a breakpoint that pauses the event loop uses none.
         """
-        polls_at_end = 0
+        moved_at_s = 0.0
         while not (running.done() or self._obstacle or (self._ending and self._ending.error)):
             await asyncio.wait([running], timeout=POLL_S)
             if is_at_breakpoint():
@@ -310,20 +329,22 @@ class _Follower(ReadOnlyEngine):
             if self.elapsed_s > patience_s:
                 self._obstacle = f"its code outside of steps took more than {patience_s:g} s"
             if (runtime := self._runtime) is None or running.done():
+                moved_at_s = self.elapsed_s
                 continue
             await runtime.run.settle()
+            if runtime.run.has_pool_threads:
+                self.elapsed_s += THREADS_S  # That is how long `settle` has slept.
             has_more = runtime.matcher.has_unreached_since(0)
             is_waiting = any(call.is_waiting for call in self._open)
             if not (self._blocked or is_waiting or (self._attempt.was_stopped and not has_more)):
-                polls_at_end = 0
+                moved_at_s = self.elapsed_s
                 continue
-            polls_at_end += 1
             is_busy = runtime.journal.root_log.gate.is_busy or runtime.run.has_busy_branches(at_locks=False)
             # A branch may poll for ever, or hang at the place where the attempt was stopped.
             must_go_on = self._attempt.has_returned or (
                 (has_more or self._attempt.has_raised) and not any(map(self._has_failed, self._open))
             )
-            if (self._blocked and not is_busy) or polls_at_end * POLL_S > (
+            if (self._blocked and not is_busy) or self.elapsed_s - moved_at_s > (
                 PATIENCE_S if must_go_on else GRACE_S
             ):
                 return

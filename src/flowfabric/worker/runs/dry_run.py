@@ -200,6 +200,7 @@ async def dry_running(
         carried=carried,
     )
     await runner.start()
+    threads = lease.threads = set()
     running = runner.run(lease, Slots(1, lambda: None).take())
     try:
         yield running
@@ -207,6 +208,10 @@ async def dry_running(
         read_only.close()
         await asyncio.wait([running], timeout=GRACE_S)
         running.cancel()
+        # A pool's thread that makes a call while the event loop closes would keep the process from exiting.
+        until = time.monotonic() + GRACE_S
+        while (threads or not running.done()) and time.monotonic() < until:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
         await runner.close()
 
 
