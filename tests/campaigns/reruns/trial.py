@@ -32,6 +32,7 @@ from tests.campaigns.reruns.reference import ASYNCIO, TrivialSyncTask, TrivialTa
 from tests.support.caches import cache_options
 
 HOUR = 3_600
+STALLED_S = 45
 NUMBER = r"#\d+|, \d+(?=\))"
 
 
@@ -87,11 +88,24 @@ class Trial:
 
     async def play(self, url="memory://"):
         """Returns the faults."""
+        alarm = asyncio.get_running_loop().call_later(STALLED_S, self.print_tasks)
         with cache_options(self.cache, self.program.seed) as options:
             await self.play_with(url, options)
         if not self.faults:
             await self.compare_with_plain_asyncio()
+        alarm.cancel()
         return self.faults
+
+    def print_tasks(self):
+        """Show where a stalled trial waits, before a timeout's cancellation changes that."""
+        lines = [f"stalled: {self}"]
+        for task in asyncio.all_tasks():
+            lines.append(task.get_name())
+            awaited = task.get_coro()
+            while frame := getattr(awaited, "cr_frame", None):
+                lines.append(f"    {frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}")
+                awaited = awaited.cr_await
+        print(*lines, sep="\n", flush=True)
 
     async def compare_with_plain_asyncio(self):
         plain = Trial(dataclasses.replace(self.program, disturbance="nothing"))
