@@ -13,6 +13,7 @@ from flowfabric.integrations.httpx import http_client
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.ordering import expected
 from flowfabric.worker.debugging import following
+from flowfabric.worker.debugging.recordings import read_recording
 from tests.support.recordings import debug_both_ways
 from tests.support.simulations import everywhere, on
 
@@ -92,6 +93,40 @@ async def with_cleanup_after_map(task):
         await task.step("clean", act)
 
 
+async def with_caught_map(task):
+    with suppress(ZeroDivisionError):
+        await with_cleanup_after_map(task)
+
+
+async def with_cancelled_map(task):
+    async def item(number):
+        if number == 2:
+            started.set()
+            await asyncio.Event().wait()
+
+    started = asyncio.Event()
+    mapping = asyncio.create_task(task.map(item, [0, 1, 2], concurrency=1))
+    await task.step("watch", started.wait)
+    mapping.cancel()
+    await asyncio.wait([mapping])
+    await task.step("last", act)
+
+
+async def with_failure_in_background(task):
+    async def charge():
+        await started.wait()
+        fail()
+
+    async def outlast():
+        started.set()
+        await asyncio.wait([other])
+
+    started = asyncio.Event()
+    other = asyncio.create_task(task.step("charge", charge))
+    await task.step(f"outlast {task.attempt}", outlast)
+    return other.result() if other.done() else other.cancel()
+
+
 async def with_bug_in_fallback(task):
     try:
         await task.step("charge", fail)
@@ -168,6 +203,9 @@ ENDINGS = {
     "nested": (lambda task: task.step("outer", task.step, "inner", fail), "failed_step"),
     "map": (lambda task: task.map(lambda number: 1 / act(number), [1, 0, 2]), "failed_step"),
     "cleanup after a map": (with_cleanup_after_map, "failed_step"),
+    "caught map": (with_caught_map, "returned"),
+    "cancelled map": (with_cancelled_map, "returned"),
+    "failure in the background": (with_failure_in_background, "failed_step"),
     "tolerant map": (lambda task: task.map(act, [1, 0], return_exceptions=True), "returned"),
     "failed child": (lambda task: task.map("child", [1, 0]), "raised"),
     "open child": (lambda task: task.call("child", -1), "wait"),
@@ -212,6 +250,40 @@ async def test_a_cancelled_run_gets_no_further_than_it_did(ff, sim, debug, name)
     assert (await debug(run)).kind == "wait"
     hanging = register(FlowFabric(), lambda _: asyncio.sleep(3_600))
     assert name != "approval" or (await debug(run, hanging)).kind == "journal_end"
+
+
+@on("memory")
+async def test_a_cancelled_run_keeps_an_event_order_of_more_than_ten_entries(ff, sim):
+    async def body(task):
+        for _ in range(12):
+            await asyncio.gather(task.step("left", act), task.step("right", act))
+        await task.wait_for_signal("never")
+
+    run = await register(ff, body).submit("order")
+    await sim.settle()
+    await run.cancel()
+    recording = await read_recording(ff.engine, ff.namespace, run.execution_id, None)
+    assert (await following.latest_attempt(recording, None)).journal == recording.journal
+
+
+async def test_a_wait_that_cannot_begin_does_not_hold_up_the_failed_step(ff, debug):
+    async def body(task):
+        async def ask():
+            await task.step("prepare", act)
+            if is_debugged:  # as if the failure had come first
+                await task.wait_for_approval("go")
+
+        async def charge():
+            await task.step("look up", asyncio.sleep, 0.01)
+            await task.step("charge", fail)
+
+        await task.gather(ask(), charge(), task.step("late", asyncio.sleep, 0.05))
+
+    is_debugged = False
+    run = await register(ff, body).submit("order")
+    await run.wait()
+    is_debugged = True
+    assert (await debug(run)).kind == "failed_step"
 
 
 NEW_CALLS = {

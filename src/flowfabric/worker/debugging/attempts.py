@@ -158,7 +158,7 @@ class LatestAttempt:
                 ends.add(entry.ordinal)
         last_edits = {
             one.name: one.ordinal
-            for one in page.entries
+            for one in sorted(page.entries, key=lambda one: one.ordinal)
             if role_of(one) is Role.ORDER and decode_splice(one.value or b"").writer
         }
 

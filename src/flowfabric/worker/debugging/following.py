@@ -206,6 +206,8 @@ class _Follower(ReadOnlyEngine):
     _ending: Stop | None = None
     _obstacle = ""
     """Why the attempt cannot be followed any further."""
+    _passed_failure: Stop | None = None
+    """The failed step, if the handler has reached it, and may go on because it never fails here."""
 
     def __init__(self, attempt: LatestAttempt, on_call: Callable[[CallOutcome], None]) -> None:
         super().__init__(cast("AnyEngine", attempt), attempt.journal)
@@ -215,6 +217,7 @@ class _Follower(ReadOnlyEngine):
         self._approvals: set[object] = set()
         self._unreached: list[JournalEntry] = []
         self._maps: dict[roles.JournalKey, JournalCall] = {}
+        self._failed_maps: set[roles.JournalKey] = set()
 
     # The engine
 
@@ -257,6 +260,8 @@ class _Follower(ReadOnlyEngine):
 
     async def _block(self) -> NoReturn:
         self._blocked.append(call := current_call.get())
+        if isinstance(call, JournalCall):
+            call.stop_looking()  # It has no outcome, so the other branches' events must not wait for one.
         if self._runtime is not None and isinstance(call, JournalCall) and self._is_failed_step(call):
             self._runtime.journal.root_log.gate.timers.fires_timeouts = False
             self._cancel_unrecorded_timeouts()
@@ -276,6 +281,20 @@ class _Follower(ReadOnlyEngine):
             self._maps[key_of(call)] = cast("JournalCall", call)
         if self._is_failed_step(call):
             self._cancel_unrecorded_timeouts()
+            asyncio.get_running_loop().call_soon(
+                self._note_failed_step, cast("JournalCall", call), context=Context()
+            )
+
+    def _note_failed_step(self, call: JournalCall) -> None:
+        """Keep the place of a step whose failure has no stored event, so that later events overtake it."""
+        if call in self._open and call.function and call.gated.listed is None and call.failure is None:
+            self._passed_failure = Stop(
+                "failed_step",
+                calls=[self._outcomes.of_open_call(call)],
+                function=call.function,
+                stack=stack_of(call.branch),
+                context=self._open[call],
+            )
 
     def _is_failed_step(self, call: Call) -> bool:
         assert self._runtime is not None
@@ -292,6 +311,8 @@ class _Follower(ReadOnlyEngine):
 
     def leave(self, call: Call) -> None:
         self._open.pop(cast("JournalCall", call), None)
+        if call.error is not None and key_of(call) in self._maps:
+            self._failed_maps.add(key_of(call))
         if call.is_journalled and not (self._is_closed or self._ending):
             self._on_call(self._outcomes.of_call(call))
 
@@ -357,6 +378,8 @@ class _Follower(ReadOnlyEngine):
         is_final = stop.kind == "returned" and not attempt.has_raised
         if not is_final and running.done() and isinstance(outcome := running.result(), Failed):
             stop = Stop("raised", error=outcome.error, stack=stack_of_error(outcome.error))
+        if self._passed_failure and stop.kind in ("returned", "next_call", "wait", "journal_end"):
+            stop = self._passed_failure
         if stop.error is not None:
             stored = attempt.reason.partition(":")[0] if attempt.has_raised else None
             stop.is_new_error = describe(stop.error).partition(":")[0] != stored
@@ -481,10 +504,11 @@ class _Follower(ReadOnlyEngine):
             # Other code may have completed the run without the step.
             return step.basis in bases or not attempt.has_returned
 
-        def has_lost_race(step: JournalEntry) -> bool:
+        def is_abandoned(step: JournalEntry) -> bool:
+            """Return whether a step is in a race's loser, or in a map that has failed or was cancelled."""
             for path in roles.enclosing_paths(step.full_name or step.name):
                 race = journal.recorded.get(group) if (group := roles.innermost_group(path)) else None
-                if (
+                if group in self._failed_maps or (
                     race
                     and role_of(race) is Role.WINNERS
                     and _position(path) not in step_value(race, list[int])
@@ -498,7 +522,7 @@ class _Follower(ReadOnlyEngine):
             if role_of(entry) in _WORK
             and entry.ordinal >= journal.ordinals.get(entry.name, 0)
             and (attempt.has_written(entry) or is_inherited(entry))
-            and not (is_detour or roles.is_in_step(entry.full_name or entry.name) or has_lost_race(entry))
+            and not (is_detour or roles.is_in_step(entry.full_name or entry.name) or is_abandoned(entry))
         ]
 
 
