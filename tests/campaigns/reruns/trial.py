@@ -88,12 +88,12 @@ class Trial:
 
     async def play(self, url="memory://"):
         """Returns the faults."""
-        alarm = asyncio.get_running_loop().call_later(STALLED_S, self.print_tasks)
+        # It stays set, because closing the event loop waits for tasks that ignore their cancellation.
+        asyncio.get_running_loop().call_later(STALLED_S, self.print_tasks)
         with cache_options(self.cache, self.program.seed) as options:
             await self.play_with(url, options)
         if not self.faults:
             await self.compare_with_plain_asyncio()
-        alarm.cancel()
         return self.faults
 
     def print_tasks(self):
