@@ -11,6 +11,7 @@ from flowfabric.contracts import ExecutionFilter, ListExecutionSummariesArgs
 from flowfabric.core.payloads.payload_text import folded, searched_text
 from flowfabric.engine.operations import lists, text_search
 from flowfabric.sync import FlowFabric as SyncFlowFabric
+from flowfabric.util.json_text import indented
 from tests.support.simulations import START, everywhere, on
 
 
@@ -99,6 +100,21 @@ def test_case_escapes_and_the_composition_of_accents_do_not_matter(is_ascii):
     for part in ("u00eb", "nb", "zoe", "\\\\"):
         assert folded(part) not in text
     assert searched_text(b"a\\nb", "bytes") == "a\\nb"
+
+
+@pytest.mark.parametrize("codec", [None, Encrypt({"one": bytes(32)})])
+async def test_a_piece_of_json_is_found_as_it_is_displayed(simulating, codec):
+    value = {"to": "Lovelace, Zoë", "ids": [1, 2], "note": 'say "hi"\nin C:\\new'}
+    page = indented(json.dumps(value))
+    ff = FlowFabric("memory://", codec=codec)
+    async with simulating(ff):
+        run = await ff.submit("echo", value)
+        await ff.submit("echo", {"to": "bo"})
+        pieces = ('"to": "Lovelace, Z', "[ 1, 2 ]", r"say \"hi\"\nin", r"C:\\new", r"C:\new", r"\n")
+        for piece in (page, page.replace("\n", " "), *pieces):
+            assert await ids(ff.runs(contains=piece)) == [run.execution_id], piece
+        for piece in ("love lace", '"b o"', '"to": "Zoë', r"\t"):
+            assert await ids(ff.runs(contains=piece)) == [], piece
 
 
 @everywhere

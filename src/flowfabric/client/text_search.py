@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.core.payloads.coded_payloads import coded_header
-from flowfabric.core.payloads.payload_text import folded, searched_text
+from flowfabric.core.payloads.payload_text import WantedText
 from flowfabric.engine.outages import reading_values
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ async def list_with_codecs(sender: Sender, args: ListExecutionSummariesArgs) -> 
     if args.filter.contains is None or sender.engine().codecs is None:
         return await sender.execute(args)
     page = await sender.execute(replace(args, with_unreadable=True))
-    wanted, left_out, unreadable = folded(args.filter.contains), set(page.unreadable), []
+    wanted, left_out, unreadable = WantedText(args.filter.contains), set(page.unreadable), []
     for start in range(0, len(page.unreadable), RUNS_PER_READ):
         ids = page.unreadable[start : start + RUNS_PER_READ]
         with reading_values():
@@ -41,7 +41,7 @@ async def list_with_codecs(sender: Sender, args: ListExecutionSummariesArgs) -> 
                 raise view
             values = (view.input or b"", view.input_encoding), (view.result or b"", view.result_encoding)
             plain = [value for value in values if coded_header(*value) is None]
-            if any(wanted in searched_text(*value) for value in plain):
+            if any(wanted.is_in(*value) for value in plain):
                 left_out.remove(view.execution_id)
             elif len(plain) < len(values):
                 unreadable.append(view.execution_id)

@@ -11,7 +11,7 @@ import msgspec
 
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX
 from flowfabric.core.payloads.coded_payloads import coded_header
-from flowfabric.core.payloads.payload_text import folded, searched_text
+from flowfabric.core.payloads.payload_text import WantedText
 from flowfabric.core.records import ExecutionResult, Payload, key_for
 from flowfabric.core.state import is_terminal
 from flowfabric.engine.operations.lists import load_records
@@ -45,7 +45,7 @@ async def search_text(
 ) -> TextMatches:
     """Search outlines with ``SEARCHED_FIELDS`` until the page is full or ``BYTES_PER_CALL`` are read."""
     assert args.filter.contains is not None
-    wanted, masks = folded(args.filter.contains), ValueMasks(engine)
+    wanted, masks = WantedText(args.filter.contains), ValueMasks(engine)
     found, bytes_left = TextMatches(), BYTES_PER_CALL
     async for batch in batches:
         while batch:
@@ -65,7 +65,7 @@ async def search_text(
                         if is_input:
                             data = await masks.input(data, execution.namespace, execution.execution_kind)
                         data = await masks.tokens(data)
-                    is_match = is_match or wanted in searched_text(data, encoding)
+                    is_match = is_match or wanted.is_in(data, encoding)
                 found.searched += 1
                 if is_coded and not is_match:
                     found.unreadable.append(execution.execution_id)
