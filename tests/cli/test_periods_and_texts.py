@@ -1,5 +1,7 @@
 """``--until`` and ``--contains``."""
 
+import json
+
 import pytest
 
 from flowfabric.cli import main
@@ -31,3 +33,11 @@ def test_a_bulk_action_applies_and_shows_until(url, capsys):
     assert "--until '2999-01-01" in capsys.readouterr().err
     with FlowFabric(url) as ff:
         assert ff.runs(state="open").count() == 3
+
+
+def test_only_a_search_reports_its_extent_in_json(url, capsys):
+    main(["list", "--url", url, "--json"])
+    main(["list", "--url", url, "--json", "--contains", "ada@"])
+    plain, search = map(json.loads, capsys.readouterr().out.splitlines())
+    assert set(plain) == {"executions", "total_returned", "next_cursor", "looked_back_to"}
+    assert (search["searched"], len(search["unreadable"])) == (3, 1)

@@ -72,7 +72,10 @@ async def list_executions(arguments: Namespace) -> int:
         for entry in rows
     ]
     lines = table(["RUN", "STATE", "HANDLER", "LANE", "PRIORITY", "CREATED", "ENDED", "WHY"], cells)
-    return print_page(arguments, to_wire(page) | {"executions": documents}, lines, cursor)
+    document = to_wire(page) | {"executions": documents}
+    if selection.contains is None:
+        del document["searched"], document["unreadable"]
+    return print_page(arguments, document, lines, cursor)
 
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:
