@@ -2,6 +2,7 @@
 
 import dataclasses
 from decimal import Decimal
+from enum import StrEnum
 from http import HTTPMethod
 
 from flowfabric import FlowFabric
@@ -28,3 +29,22 @@ def test_plain_defaults_are_published_but_no_possible_secret():
 
     shown = declaration_of(ship).shown_defaults
     assert shown == {"carrier": "DHL", "fee": "4.50", "insured": "true", "method": "PUT", "boxes": "0"}
+
+
+def test_workers_of_the_same_code_publish_the_same_declaration_whatever_their_settings():
+    def declared(setting: int):
+        account = StrEnum("Account", {"LIVE": f"live-{setting}"})
+
+        @FlowFabric("memory://").handler
+        async def pay(
+            pin: int = setting,
+            rate: float = setting / 2,
+            payer: str = account.LIVE,
+            offset: int = -1,
+            fee: Decimal = Decimal(0),
+        ): ...
+
+        return declaration_of(pay)
+
+    assert declared(4711).shown_defaults == {"offset": "-1", "fee": "0"}
+    assert declared(4711) == declared(4712)
