@@ -1,12 +1,10 @@
-"""Held-back runs on the page: the state that their badge shows, and the parts of their notice."""
+"""The state that a run's badge shows, which tells held-back runs from other waiting ones."""
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from flowfabric.client.runs import ENDED
-from flowfabric.core.explain.held_back import NEXT_TRY, OPENING
 from flowfabric.core.state import public_state
 from flowfabric.core.vocabulary import BlockerKind
 from flowfabric.engine.operations.lists import load_outlines
@@ -14,21 +12,11 @@ from flowfabric.engine.operations.lists import load_outlines
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.contracts.explaining import Explanation
     from flowfabric.contracts.states import PublicState
     from flowfabric.core.outlines import Outline
     from flowfabric.server.ui.request import PageRequest
 
 HELD_BACK: Final = "held_back"
-_SENTENCE_END: Final = re.compile(
-    r"""(?<!\w)(['"`])[^\n]{0,300}?\1|(?P<gap>(?<=[.!?]) +(?=[A-Z])(?!Then\b|If it is the code)|\n)"""
-)
-"""A quoted name, which is skipped, or the gap between sentences, unless the second continues a remedy."""
-_REMEDY: Final = re.compile(
-    r"(?:Cancel|Correct|Deploy|Do not|Give|If|Keep|Make|Raise|Read|Replay|Restore|Run|Sort|Take|Use) "
-)
-"""The first words of workers' remedies. A reason is stored as one text, by workers of any release."""
-_RULE: Final = re.compile(r"Rule \d+ of the contract")
 
 
 class Listed(Protocol):
@@ -41,19 +29,6 @@ class Listed(Protocol):
     @property
     def public_state(self) -> PublicState:
         """The run's state in the API, in which a held-back run is waiting."""
-
-
-class Notice(NamedTuple):
-    """The explanation of a held-back run, divided for reading."""
-
-    problem: str
-    remedies: list[str]
-    background: str
-    """The reason's other sentences, such as the rule of the contract."""
-    status: str
-    """What the run waits for now."""
-    next_try: str
-    """The advice if the next try waits for more than its time, such as for a worker."""
 
 
 def shown_state(execution: Outline) -> str:
@@ -77,33 +52,3 @@ async def shown_states(request: PageRequest, runs: Iterable[Listed]) -> dict[str
     states: dict[str, str] = {run.execution_id: run.public_state for run in runs}
     current = await read_states(request, (key for key, state in states.items() if state not in ENDED))
     return states | {key: state for key, state in current.items() if state == HELD_BACK}
-
-
-def notice_of(explanation: Explanation) -> Notice | None:
-    """Divide an explanation without dropping a sentence, or return None if the run is not held back."""
-    if HELD_BACK not in explanation.details:
-        return None
-    cause = str(explanation.details["cause"])
-    before, _, after = explanation.sentence.partition(f"{OPENING}: {cause}" if cause else f"{OPENING}.")
-    problem, *rest = sentences(cause) or ["A worker could not continue the run."]
-    end = next((at for at, one in enumerate(rest) if _RULE.match(one)), len(rest))
-    start = next((at for at, one in enumerate(rest[:end]) if _REMEDY.match(one)), end)
-    return Notice(
-        problem=_capitalized(problem),
-        remedies=[*rest[start:end], *sentences(explanation.would_change_it)],
-        background=" ".join(rest[:start] + rest[end:]),
-        status=f"{before}{after.strip()}",
-        next_try=_capitalized(explanation.would_change_it.partition(NEXT_TRY)[2]),
-    )
-
-
-def sentences(text: str) -> list[str]:
-    """Split a text at the ends of its sentences and lines."""
-    cuts = [match.end() for match in _SENTENCE_END.finditer(text) if match["gap"]]
-    parts = (text[start:end].strip() for start, end in zip([0, *cuts], [*cuts, len(text)], strict=True))
-    return list(filter(None, parts))
-
-
-def _capitalized(text: str) -> str:
-    """Capitalise the first word, unless it is an identifier such as ``task.restart``."""
-    return text[0].upper() + text[1:] if re.match(r"[a-z]+[:,]? ", text) else text

@@ -14,7 +14,7 @@ from flowfabric.contracts.tallies import ReadTalliesArgs, TallyGrouping
 from flowfabric.contracts.workers import ListWorkersArgs
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.charts import bars_of
-from flowfabric.server.ui.held_back import notice_of
+from flowfabric.server.ui.held_back_notice import notice_of
 from flowfabric.server.ui.request import LANES_MAX, FlashMessage, PageRequest
 from flowfabric.server.ui.routing import Context, Dialog, action, page
 

@@ -27,7 +27,7 @@ from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path, compressed
-from flowfabric.server.ui.held_back import notice_of, sentences
+from flowfabric.server.ui.held_back_notice import notice_of, sentences
 from flowfabric.server.ui.tags import shown_tags, with_tag
 
 if TYPE_CHECKING:
