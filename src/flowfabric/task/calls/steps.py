@@ -24,7 +24,7 @@ from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutab
 if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
-_SCALARS: Final = frozenset({type(None), bool, int, str})
+_SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
 def call_of(
