@@ -211,7 +211,7 @@ async def test_a_reader_gets_no_secret_from_an_attempts_last_error(ff, sim, role
 def test_every_text_field_of_a_command_is_either_a_diagnostic_or_a_value():
     values = {"contains", "continuation_metadata_pointer", "cursor", "description", "full_name", "lineage"}
     values |= {"payload", "question", "settings", "default", "prefix", "suffix"}
-    masked_by_the_worker = {"unreached_steps"}
+    masked_by_the_worker = {"shown_defaults", "unreached_steps"}
 
     def is_text(hint):
         return getattr(hint, "max_length", None) == TEXT_CHARS_MAX or any(map(is_text, get_args(hint)))
