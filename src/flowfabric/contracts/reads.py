@@ -289,7 +289,7 @@ class ListExecutionSummariesArgs(Command[ListExecutionsResult]):
     with_unreadable: bool = False
     """Whether to list the runs that ``contains`` cannot read too, for a caller that can decode them."""
     masks_secrets: bool = False
-    """Whether ``contains`` skips secrets. A server sets it for callers who may not see them."""
+    """Whether to mask secrets before matching ``contains``. A server sets it from the caller's role."""
 
     def __post_init__(self) -> None:
         cap_limit(self)

@@ -1,4 +1,4 @@
-"""The defaults of a handler's parameters that its declaration publishes, for people who fill in a form."""
+"""The parameter defaults that a handler's declaration publishes for the web page's forms."""
 
 from __future__ import annotations
 

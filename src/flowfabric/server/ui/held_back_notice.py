@@ -29,7 +29,7 @@ class Notice(NamedTuple):
     background: str
     """The reason's other sentences, such as the rule of the contract."""
     status: str
-    """What the run waits for now."""
+    """The explanation's sentences about the run's current state and its next try."""
     next_try: str
     """The advice if the next try waits for more than its time, such as for a worker."""
 

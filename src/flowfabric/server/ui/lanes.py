@@ -52,7 +52,7 @@ class StalledQueue(NamedTuple):
 
     @property
     def advice(self) -> str:
-        """What to do about the queue. A held-back run's remedies are on its own page."""
+        """The advice for the stalled queue, without the remedies for a held-back run."""
         if held := notice_of(self.explanation):
             return held.next_try or "Its first run is held back."
         return self.explanation.would_change_it
