@@ -24,7 +24,7 @@ from flowfabric.core.records import flow_identity
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.engine.operations import bulk, deletions
 from flowfabric.testing.dump import dump
-from tests.support.simulations import everywhere
+from tests.support.simulations import everywhere, steady_dump
 
 MARKER = "Mustermann"
 
@@ -122,7 +122,7 @@ async def test_open_runs_children_and_flow_members_are_refused(ff, sim):
     flow.add("echo", MARKER, after=[flow.add("echo", MARKER)])
     flow_run = await ff.submit_flow(flow)
     await sim.settle()
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.ExecutionNotTerminal, match="is suspended"):
         await waiting.delete()
     async for run in ff.runs(kind="part", tags={"person": MARKER}):
@@ -131,7 +131,7 @@ async def test_open_runs_children_and_flow_members_are_refused(ff, sim):
     async for run in ff.runs(kind="echo"):
         with pytest.raises(errors.ExecutionNotEligible, match=flow_run.flow_id):
             await run.delete()
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
 
     assert (await ff.engine.execute(DeleteFlowArgs(flow_id=flow_run.flow_id))).executions == 2
     await waiting.cancel()

@@ -14,6 +14,7 @@ from flowfabric import FlowFabric
 from flowfabric.remote import HttpEngine
 from flowfabric.testing import Simulation
 from flowfabric.testing.distance import DistantStore
+from flowfabric.testing.dump import dump
 from tests.support.backends import backend_params
 
 START = datetime(2027, 1, 4, 12, tzinfo=UTC)
@@ -68,6 +69,17 @@ class DistantSimulation(Simulation):
 
     def _make_store(self):
         return DistantStore(super()._make_store(), lambda: self._clock.advance(1))
+
+
+async def steady_dump(engine):
+    """Return a dump that stays the same while a simulation is idle, however much real time passes.
+
+    Two timers write on the real clock: the engine's saves new counts, and the worker's sends heartbeats.
+    """
+    await engine.tallies.save()
+    dumped = await dump(engine.store)
+    records = {key: record for key, record in dumped["records"].items() if not key.startswith("worker/")}
+    return dumped | {"records": records}
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from flowfabric.testing import simulate
 from flowfabric.testing.dump import all_records, differences, dump
 from flowfabric.worker.heartbeat import renew
 from tests.campaigns.histories.shop import ACCOUNTS, STEPS, Shop, account_lock, marker_of
-from tests.support.simulations import START
+from tests.support.simulations import START, steady_dump
 
 ACTIONS = {
     "submit": 6, "submit_flow": 2, "submit_letter": 2, "replay": 8, "fork": 5, "cancel": 3, "delete": 2,
@@ -275,14 +275,13 @@ class History:
         """Return an action's result, or None after a refusal, which must leave the store unchanged."""
         await self.sim.settle()
         self.lines.append(description)
-        await self.sim.engine.tallies.save()  # or their timer may write between the two dumps
-        before = await dump(self.sim.engine.store)
+        before = await steady_dump(self.sim.engine)
         try:
             result = await act()
         except (*REFUSALS, errors.NotFound) as refusal:
             self.lines[-1] += f" -> {type(refusal).__name__}: {str(refusal)[:90]}"
             self.counts["refusals"] += 1
-            if changes := differences(before, await dump(self.sim.engine.store)):
+            if changes := differences(before, await steady_dump(self.sim.engine)):
                 raise Fault(f"a refusal has changed the store: {changes[0]}") from refusal
             return None
         self.counts[description.split()[0]] += 1

@@ -1,8 +1,12 @@
 """Corrected, forked, merged and deleted runs stay consistent. The long form runs many more."""
 
+from contextlib import nullcontext
+
 import pytest
 
-from tests.campaigns.histories.history import History
+from flowfabric import errors
+from flowfabric.testing import simulate
+from tests.campaigns.histories.history import Fault, History
 from tests.support.simulations import on
 
 pytestmark = pytest.mark.exhaustive
@@ -19,3 +23,18 @@ async def test_a_random_history_breaks_no_promise(number):
 async def test_a_random_history_breaks_no_promise_on_any_store(sim_backend, sim_url, number):
     history = History(sim_backend, number)
     assert await history.play(sim_url) == [], str(history)
+
+
+@pytest.mark.parametrize("is_faulty", [False, True])
+async def test_a_refusal_is_blamed_for_its_own_writes_and_not_for_a_heartbeat(is_faulty):
+    history = History(1, 0)
+
+    async def refuse():
+        await history.sim._worker.worker._registration.test_store()
+        if is_faulty:
+            await history.ff.pause_lane("default")
+        raise errors.ReplayNotAllowed("no")
+
+    async with simulate(history.ff) as history.sim:
+        with pytest.raises(Fault, match="has changed the store") if is_faulty else nullcontext():
+            await history._attempt("refuse", refuse)

@@ -14,7 +14,7 @@ from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
 from flowfabric.core.records import Execution, key_for
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import simulate
-from flowfabric.testing.dump import differences, dump
+from flowfabric.testing.dump import differences
 from tests.campaigns.submissions import expectations
 from tests.campaigns.submissions.cases import (
     BUDGETS,
@@ -34,7 +34,7 @@ from tests.campaigns.submissions.interfaces import (
     bound_call,
     python_options,
 )
-from tests.support.simulations import START
+from tests.support.simulations import START, steady_dump
 
 WINDOW = 5
 """The seconds for which a batch or a debounced run waits for more submissions."""
@@ -280,12 +280,11 @@ class Trial:
             self.faults.append(f"{what}: {found!r} instead of {expected!r}")
 
     async def expect_refusal(self, flaw, request):
-        await self.engine.tallies.save()  # or their timer may write between the two dumps
-        before = await dump(self.engine.store)
+        before = await steady_dump(self.engine)
         try:
             await request
         except Refused:
-            if changes := differences(before, await dump(self.engine.store)):
+            if changes := differences(before, await steady_dump(self.engine)):
                 self.faults.append(f"the refusal of {flaw} has changed the store: {changes[0][:300]}")
         else:
             raise Fault(f"no refusal of {flaw}")

@@ -6,8 +6,7 @@ from flowfabric import Fatal, Task, errors
 from flowfabric.audit import audit
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
-from flowfabric.testing.dump import dump
-from tests.support.simulations import everywhere
+from tests.support.simulations import everywhere, steady_dump
 
 
 async def only(ff, kind):
@@ -87,10 +86,10 @@ async def test_a_correction_is_refused_until_children_have_rolled_back(ff, sim):
     await run.cancel()
     await run.cancel(rollback=False)
     await sim.settle()
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.ReplayNotAllowed, match="Children"):
         await run.replay(input="right", keep_journal=True)
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
     await ff.resume_lane("default")
     await sim.advance(5)
     await run.replay(input="right", keep_journal=True)

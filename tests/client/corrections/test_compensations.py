@@ -14,8 +14,7 @@ import pytest
 from flowfabric import Depends, Fatal, FlowFabric, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.core.journal.roles import Role
-from flowfabric.testing.dump import dump
-from tests.support.simulations import everywhere
+from tests.support.simulations import everywhere, steady_dump
 from tests.worker.reruns import entries_of, why
 
 refunds = []
@@ -240,14 +239,14 @@ async def test_the_compensations_of_an_earlier_format_need_trust(ff, simulating,
         await sim.settle()
         await run.cancel(rollback=False)
         await sim.settle()
-        before, corrected = await dump(sim.engine.store), Order(100, "Right Street")
+        before, corrected = await steady_dump(sim.engine), Order(100, "Right Street")
         for correct in (
             functools.partial(run.replay, keep_journal=True),
             functools.partial(run.fork, "invoice"),
         ):
             with pytest.raises(errors.ReplayNotAllowed, match=r"earlier release.*trust_journal"):
                 await correct(input=corrected)
-        assert await dump(sim.engine.store) == before
+        assert await steady_dump(sim.engine) == before
         await run.replay(input=corrected, trust_journal=True)
         await run.signal("end")
         await run.wait()

@@ -9,9 +9,8 @@ from flowfabric.audit import audit
 from flowfabric.contracts import ReplayExecutionArgs
 from flowfabric.core.records import Execution
 from flowfabric.engine.operations.lists import load_one
-from flowfabric.testing.dump import dump
 from tests.client.corrections.unchecked import submit_unchecked
-from tests.support.simulations import everywhere
+from tests.support.simulations import everywhere, steady_dump
 from tests.worker.reruns import why
 
 
@@ -71,10 +70,10 @@ async def test_a_computed_lock_is_not_kept_for_a_new_input(ff, sim, door, source
     )
     run = await failed(submitting, outage)
     await sim.settle()
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.ReplayNotAllowed, match=r"chose (the lock 'account/a'|no lock).*lock="):
         await correct(run, door, input=deposit.bind("b", 5))
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
     run = await correct(run, door, input=deposit.bind("b", 5), lock=by_account)
     assert await run.result() == "account/b"
     assert (await ff.state("account/a"), await ff.state("account/b")) == (None, 5)
@@ -264,10 +263,10 @@ async def test_a_kept_journal_does_not_apply_a_change_of_the_state_twice(ff, sim
     run = await ff.submit(deposit.bind("a", 5))
     await run.result()
     await sim.settle()
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.ReplayNotAllowed, match="a second time"):
         await run.replay(input=deposit.bind("a", 6) if corrects else None, keep_journal=True)
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
     await run.replay(trust_journal=True)
     await run.result()
     assert await ff.state("account/a") == 10
@@ -310,10 +309,10 @@ async def test_a_fork_that_keeps_steps_does_not_apply_a_change_of_the_state_twic
     run = await ff.submit(deposit.bind("a", 5))
     await run.result()
     await sim.settle()
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.ReplayNotAllowed, match="a second time"):
         await run.fork("send")
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
     await (await run.fork("charge")).result()
     await (await run.fork("send", trust_journal=True)).result()
     await (await run.fork("send", input=deposit.bind("b", 1))).result()

@@ -4,8 +4,7 @@ import pytest
 
 from flowfabric import Task, errors
 from flowfabric.contracts import DeleteFlowArgs, ExplainExecutionArgs
-from flowfabric.testing.dump import dump
-from tests.support.simulations import everywhere, on
+from tests.support.simulations import everywhere, on, steady_dump
 
 
 @pytest.fixture
@@ -52,12 +51,12 @@ async def test_only_what_needs_the_deleted_children_is_refused(ff, sim):
     fork = await ended(original.fork("print"))
     await original.delete()
     await sim.settle()
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.ReplayNotAllowed, match=r"has been deleted\. Replay it without the journal"):
         await fork.replay(keep_journal=True)
     with pytest.raises(errors.ReplayNotAllowed, match=r"has been deleted\. Fork from an earlier step"):
         await fork.fork("print")
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
 
     assert await (await fork.fork("plan")).result() == [1, 2]
     for keep_journal in (False, True):

@@ -12,9 +12,8 @@ from flowfabric.contracts import FlowSubmitted, SetFlowTagsArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.engine.operations import keyed_flows, retention
-from flowfabric.testing.dump import dump
 from tests.engine.operations.sweeps import by_duties, store_dates
-from tests.support.simulations import everywhere
+from tests.support.simulations import everywhere, steady_dump
 
 
 @pytest.fixture
@@ -144,12 +143,12 @@ async def test_a_flow_of_an_earlier_format_is_kept_and_replaced(ff, sim):
 
 
 async def test_a_refused_submission_and_a_check_leave_the_old_flow(ff, sim, expired):
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     with pytest.raises(errors.InvalidInput):
         await submit(ff, "no number")
     command, _ = await billing(ff, 2).command(sim.engine, ff._submissions, "billing")
     assert isinstance(await sim.engine.execute(CheckFlowArgs(submission=command)), FlowSubmitted)
-    assert await dump(sim.engine.store) == before
+    assert await steady_dump(sim.engine) == before
 
 
 async def test_a_request_id_expires_with_its_key(ff, sim, step_keys):

@@ -7,9 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from flowfabric import SyncTask, Task
-from flowfabric.testing.dump import dump
 from flowfabric.worker.runs.dry_run import dry_run
-from tests.support.simulations import everywhere
+from tests.support.simulations import everywhere, steady_dump
 from tests.worker import reruns
 from tests.worker.reruns import begin, why
 
@@ -194,12 +193,12 @@ async def test_a_version_that_cannot_read_the_input_has_not_begun_the_work(ff, s
 @pytest.mark.parametrize("shape", [script, in_a_thread, in_a_group, in_tasks])
 async def test_a_dry_run_finds_a_mismatch_and_neither_runs_a_step_nor_writes(sim, did, shape):
     run = await begin(sim, app_of(shape("a b . c", did), 1))
-    before = await dump(sim.engine.store)
+    before = await steady_dump(sim.engine)
     assert await check(sim, app_of(shape("a b . y", did)), run) is None
     assert await check(sim, app_of(shape("a b x . c", did)), run) is None
     assert (await check(sim, app_of(shape("a x . c", did)), run)).held_back
     assert (await check(sim, app_of(shape("a . c", did)), run)).held_back
-    assert (did, await dump(sim.engine.store)) == (["a", "b"], before)
+    assert (did, await steady_dump(sim.engine)) == (["a", "b"], before)
 
 
 async def test_a_dry_run_calls_no_handler_that_has_recorded_nothing(ff, sim, did):
