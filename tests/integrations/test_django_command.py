@@ -310,3 +310,30 @@ def test_a_worker_runs_the_tasks_that_using_sends_to_its_backend(site, command):
     with site.running("manage.py", *command.split()) as ff:
         for name in ("plain", "dummy"):
             assert ff.submit(f"archive.tasks.{name}", {"args": [], "kwargs": {}}).result(60) == 1
+
+
+ROOT_HANDLER = """
+LOGGING = {"version": 1, "handlers": {"own": {"class": "logging.NullHandler"}}, "root": {"handlers": ["own"]}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("settings", "log_format"),
+    [
+        ("DEBUG = True", "text"),
+        ("DEBUG = True", "json"),
+        ("", "text"),
+        (f"DEBUG = True{ROOT_HANDLER}", "text"),
+    ],
+    ids=["debug", "json", "production", "own logging"],
+)
+def test_a_worker_writes_a_line_of_django_once(site, capfd, settings, log_format):
+    with (site.folder / "site_settings.py").open("a") as file:
+        file.write(settings)
+    site.edit("return [Letter", "logging.getLogger('django.db').warning('slow query')\n    return [Letter")
+    site.edit("@ff.handler(process=True)", "import logging\n@ff.handler")
+    with site.running("manage.py", "flowfabric", "worker", FF_LOG_FORMAT=log_format) as ff:
+        run = ff.submit("train")
+        run.result(60)
+    [line] = [line for line in capfd.readouterr().err.splitlines() if "slow query" in line]
+    assert (run.execution_id in line) == ("LOGGING" not in settings)

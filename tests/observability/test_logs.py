@@ -4,8 +4,6 @@ import io
 import json
 import logging
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -265,32 +263,11 @@ def test_a_record_keeps_the_fields_that_the_application_gave_it(is_filtered: boo
     assert logged.fields == ["email"]
 
 
-@pytest.mark.subprocess
-@pytest.mark.parametrize("debug", [True, False])
-def test_a_line_of_django_is_written_once(debug: bool) -> None:
-    program = f"""
-import logging, django, django.conf
-from flowfabric.observability.logs import configure_logging
-configure_logging()
-django.conf.settings.configure(DEBUG={debug})
-django.setup()
-logging.getLogger("django.tasks").info("task started")
-"""
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert ended.stderr.count("task started") == 1
-
-
-@pytest.mark.parametrize("case", ["same stream", "other stream", "level", "filter", "json"])
-def test_a_loggers_own_handler_neither_doubles_nor_hides_a_line(monkeypatch, case: str) -> None:
-    root, stream = logging.RootLogger(logging.INFO), io.StringIO()
-    own = logging.StreamHandler(io.StringIO() if case == "other stream" else stream)
-    own.setLevel(logging.ERROR if case == "level" else logging.INFO)
-    if case == "filter":
-        own.addFilter(lambda _: False)
-    logger = logging.getLogger("doubled")
+def test_a_line_keeps_its_level_although_its_logger_has_a_handler(monkeypatch) -> None:
+    root, stream, logger = logging.RootLogger(logging.INFO), io.StringIO(), logging.getLogger("shop")
     monkeypatch.setattr(logging, "root", root)
     monkeypatch.setattr(logger, "parent", root)
-    monkeypatch.setattr(logger, "handlers", [own])
-    logs.configure_logging("json" if case == "json" else "text", "info", stream)
-    logger.warning("seen")
-    assert stream.getvalue().count('"seen"' if case == "json" else "seen") == 1
+    monkeypatch.setattr(logger, "handlers", [logging.StreamHandler(stream)])
+    logs.configure_logging("text", "info", stream)
+    logger.warning("card declined")
+    assert "WARNING shop: card declined" in stream.getvalue()

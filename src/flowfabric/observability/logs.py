@@ -32,7 +32,6 @@ _NONE: Final[Mapping[str, str | int]] = MappingProxyType({})
 _FIELDS: Final[ContextVar[Mapping[str, str | int]]] = ContextVar("flowfabric_log_fields", default=_NONE)
 _BESIDE_OWN_FIELDS: Final = "_flowfabric_fields"
 """The attribute for the context fields of a record on which the application has set ``fields``."""
-_DJANGO_FILTERS: Final = ("RequireDebugTrue", "RequireDebugFalse")
 
 CONTINUED: Final = "  | "
 """The prefix for the second and later lines of an exception's message, and for the exception's notes."""
@@ -189,8 +188,6 @@ def fields_of(record: logging.LogRecord) -> dict[str, str | int]:
 def configure_logging(form: str = "text", level: str = "info", stream: IO[str] | None = None) -> None:
     """Send this process's logs to standard error, unless logging is already configured.
 
-    The text format leaves out a line that a logger's own handler, such as Django's, writes to that stream.
-
     Args:
         form: the log format, ``text`` or ``json``.
         level: the minimum level to log.
@@ -201,28 +198,26 @@ def configure_logging(form: str = "text", level: str = "info", stream: IO[str] |
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(JsonLines() if form == "json" else TextLines())
     handler.addFilter(FieldsFilter())
-    if form != "json":  # A collector of JSON cannot read the other handler's line.
-        handler.addFilter(lambda record: not _is_written(record, handler.stream))
     logging.root.addHandler(handler)
     logging.root.setLevel(level.upper())
 
 
-def _is_written(record: logging.LogRecord, stream: IO[str]) -> bool:
-    """Return whether a log handler below the root logger has certainly written a record to the stream."""
-    logger = logging.getLogger(record.name)
-    while logger.parent is not None:
-        for handler in logger.handlers:
-            if (
-                type(handler) is logging.StreamHandler
-                and handler.stream is stream
-                and record.levelno >= handler.level
-                # Other filters may count or sample records, so they cannot be asked a second time.
-                and all(type(one).__name__ in _DJANGO_FILTERS for one in handler.filters)
-                and handler.filter(record)
-            ):
-                return True
-        logger = logger.parent
-    return False
+def remove_djangos_console() -> None:
+    """Remove Django's default log handler for ``DEBUG``, if ours writes the same lines to the same stream.
+
+    Ours is kept because it adds the time and the run's id, and masks secrets.
+    """
+    logger = logging.getLogger("django")
+    streams = [
+        handler.stream
+        for handler in logging.root.handlers
+        if isinstance(handler, logging.StreamHandler) and isinstance(handler.formatter, TextLines | JsonLines)
+    ]
+    for handler in list(logger.handlers):
+        filters = [type(one).__name__ for one in handler.filters]
+        is_default = filters == ["RequireDebugTrue"] and handler.formatter is None
+        if is_default and logger.propagate and getattr(handler, "stream", None) in streams:
+            logger.removeHandler(handler)
 
 
 def _escape_record(record: logging.LogRecord) -> bool:

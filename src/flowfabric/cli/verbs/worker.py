@@ -25,7 +25,7 @@ from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.engine.duties.table import DUTIES
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
-from flowfabric.observability.logs import configure_logging
+from flowfabric.observability.logs import configure_logging, remove_djangos_console
 from flowfabric.settings import COMMON, WORKER
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import address_of
@@ -57,6 +57,7 @@ def work(arguments: Namespace) -> int:
     configure_logging(settings["log_format"], settings["log_level"])
     warn_of_unread_variables()
     app = load_app(arguments.app)
+    remove_djangos_console()
     gc.freeze()  # imported modules are permanent, so the garbage collector can skip them
     place = arguments.url_given or app.url, arguments.namespace_given or app.namespace
     is_moved = place != (app.url, app.namespace)
