@@ -141,6 +141,26 @@ async def test_a_bar_of_failures_leads_to_its_expired_runs(ff, sim, api):
     assert "1 run expired</a>" in (await api.get(bar)).text
 
 
+async def test_the_parents_of_a_period_are_replayed_although_they_ended_after_it(ff, sim, api):
+    @ff.handler
+    async def charge():
+        raise OSError("down")
+
+    @ff.handler
+    async def order(task: Task):
+        try:
+            await task.call(charge)
+        finally:
+            await task.sleep(120)
+
+    for delay in (0, 10, 3_600):
+        await ff.submit(order, delay=delay)
+    await sim.advance(4_000)
+    dialog = await api.get("/ui/replay?state=failed&until=2027-01-04T12:01Z")
+    [button] = links(dialog.text, "why=")
+    assert "Replay 2 runs?" in (await api.get(button)).text
+
+
 async def test_a_search_adds_up_what_it_has_examined_and_could_not_read(ff, sim, api, monkeypatch):
     for value in ("<b>ada", "bo", CLASSIFIED):
         run = await ff.submit("mail", value)
