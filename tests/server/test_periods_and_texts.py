@@ -161,6 +161,15 @@ async def test_the_parents_of_a_period_are_replayed_although_they_ended_after_it
     assert "Replay 2 runs?" in (await api.get(button)).text
 
 
+async def test_a_blank_text_field_selects_every_run(api, outages):
+    page = await api.get("/ui/executions?contains=+")
+    assert all(one in page.text for one in outages)
+
+
+async def test_an_empty_period_says_that_ended_runs_are_deleted(ff, sim, api):
+    assert "deleted after their retention period" in (await api.get("/ui/executions?since=2d&until=1d")).text
+
+
 async def test_a_search_adds_up_what_it_has_examined_and_could_not_read(ff, sim, api, monkeypatch):
     for value in ("<b>ada", "bo", CLASSIFIED):
         run = await ff.submit("mail", value)

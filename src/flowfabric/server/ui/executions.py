@@ -64,7 +64,7 @@ def filter_query(request: PageRequest) -> dict[str, Any]:
         query = ({"open": "true"} if state == "open" else {"state": state}) | query
     if query.get("held_back", "").lower() in ("false", "0"):
         del query["held_back"]  # It is no condition, so the page must not show it as one.
-    if text := query.get("contains", "").strip():
+    if text := query.pop("contains", "").strip():
         query["contains"] = text  # Pasted text often has a space at its end.
     return query
 
