@@ -49,6 +49,15 @@ def is_lock_known_at_once(case, submission):
     return type(lock) is not Computed or submission.interface in WITH_HANDLER
 
 
+def claims_with_a_known_lock(case, submission):
+    """Return the number of claims. A schedule by name needs one more to call a quota key function."""
+    is_function = type((case.declared | submission.options).get("quota_key")) is Computed
+    is_schedule_by_name = (
+        submission.interface.endswith("schedule") and submission.interface not in WITH_HANDLER
+    )
+    return 2 if is_function and is_schedule_by_name else 1
+
+
 def must_refuse_correction(case):
     """Return whether the submitter has computed the lock, and the correction does not name another."""
     given = case.submissions[0].options.get("lock")

@@ -119,7 +119,8 @@ class Trial:
             if expectations.is_lock_known_at_once(self.case, submission) and not (
                 is_scheduled and self.codec
             ):
-                self.check("number of claims", record.lease_epoch, 1)
+                claims = expectations.claims_with_a_known_lock(self.case, submission)
+                self.check("number of claims", record.lease_epoch, claims)
             self.check("id", execution_id, options.get("execution_id", execution_id))
         if "idempotency_key" in options:
             self.check("id for a repeated key", await self.send(submission), execution_id)
