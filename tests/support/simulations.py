@@ -78,8 +78,10 @@ async def steady_dump(engine):
     """
     await engine.tallies.save()
     dumped = await dump(engine.store)
-    records = {key: record for key, record in dumped["records"].items() if not key.startswith("worker/")}
-    return dumped | {"records": records}
+    for key, record in dumped["records"].items():
+        if key.startswith("worker/"):
+            record.pop("last_request", None)  # While the clock stands still, a heartbeat changes only this.
+    return dumped
 
 
 @pytest.fixture
