@@ -22,8 +22,8 @@ from tests.campaigns.feature_pairs.world import (
     LEFT_RUNNING,
     NEVER,
     PRICE,
+    QUARTER,
     RESERVED,
-    YEAR,
     Declined,
     database,
     tenant,
@@ -189,7 +189,7 @@ async def asyncio_timeout(task, world):
 
 @feature
 async def waitpoint(task, world):
-    published = await task.create_waitpoint("confirmed", expires_in=YEAR)
+    published = await task.create_waitpoint("confirmed", expires_in=QUARTER)
     mail = await task.step("send link", world.effect, "send link")
     return [mail, (await task.wait_for_signal("confirmed", waitpoint=published)).payload]
 
@@ -239,7 +239,7 @@ async def map_of_function(task, world):
 
 @feature(outlives_failures=True)
 async def race(task, world):
-    return await task.race(after_sleep(task, world, "lapse", YEAR), after_signal(task, world, "offer"))
+    return await task.race(after_sleep(task, world, "lapse", QUARTER), after_signal(task, world, "offer"))
 
 
 @feature
@@ -249,12 +249,14 @@ async def race_that_fails_fast(task, world):
 
 @feature(outlives_failures=True)
 async def race_with_child(task, world):
-    return await task.race(task.call("child", world.job("search", YEAR)), after_signal(task, world, "found"))
+    return await task.race(
+        task.call("child", world.job("search", QUARTER)), after_signal(task, world, "found")
+    )
 
 
 @feature(outlives_failures=True)
 async def quorum(task, world):
-    votes = [after_sleep(task, world, "absent", YEAR), after_signal(task, world, "chair")]
+    votes = [after_sleep(task, world, "absent", QUARTER), after_signal(task, world, "chair")]
     return await task.quorum(2, [*votes, task.step("clerk", world.effect, "clerk")])
 
 
@@ -352,7 +354,7 @@ async def detached_child(task, world):
 @feature
 async def overlap(task, world):
     """The second submission replaces the input of the first, whose run is still waiting."""
-    options = {"lock": task.idempotency_key, "overlap": Debounce(YEAR)}
+    options = {"lock": task.idempotency_key, "overlap": Debounce(QUARTER)}
     first = await world.ff.submit("independent", world.job("draft"), **options)
     second = await task.submit("independent", world.job("final"), detach=True, **options)
     await first.cancel()  # through the app, because a worker's token may not cancel the run
@@ -363,7 +365,7 @@ async def overlap(task, world):
 async def failure_hook(task, world):
     """The hook signals the listener, which returns what it has heard."""
     listener = await world.ff.submit("listener", world.job("hear the hook"))
-    job = world.job("upload", YEAR) | {"listener": listener.execution_id}
+    job = world.job("upload", QUARTER) | {"listener": listener.execution_id}
     run = await task.submit("independent", job, detach=True, on_failure="hook")
     await task.sleep(HOUR)
     await run.cancel()
@@ -432,7 +434,7 @@ async def submit_restarting(task, world):
 
 @feature
 async def submit_and_cancel(task, world):
-    run = await world.ff.submit("independent", world.job("export", YEAR))
+    run = await world.ff.submit("independent", world.job("export", QUARTER))
     await task.sleep(HOUR)
     await run.cancel()
     return (await run.wait()).public_state

@@ -15,7 +15,7 @@ from flowfabric import (
 )
 from flowfabric.contracts import FixedBackoff
 from tests.campaigns.feature_pairs.plain import Awaitable, PlainTask, finish
-from tests.campaigns.feature_pairs.world import YEAR, Connection, World, name_run, tenant
+from tests.campaigns.feature_pairs.world import QUARTER, Connection, World, name_run, tenant
 from tests.support.codecs import EncryptClassified
 
 BUDGET = "team"
@@ -76,7 +76,7 @@ async def work(task, world, job):
 
 async def listen(task, world, job):
     try:
-        words = [(await task.wait_for_signal("word", timeout=YEAR)).payload for _ in range(2)]
+        words = [(await task.wait_for_signal("word", timeout=QUARTER)).payload for _ in range(2)]
     except SignalTimeout:
         return None
     return [*words, await task.step("heard", world.effect, job["name"])]
@@ -86,8 +86,8 @@ async def serve(task, world, job):
     """Declines the first request, and answers the second after a step."""
     with suppress(SignalTimeout):
         await task.note(desk="open")
-        await task.decline(await task.wait_for_signal("order", timeout=YEAR), "not yet")
-        got = await task.wait_for_signal("order", timeout=YEAR)
+        await task.decline(await task.wait_for_signal("order", timeout=QUARTER), "not yet")
+        got = await task.wait_for_signal("order", timeout=QUARTER)
         await task.sleep(job["duration"])
         await task.reply(got, [got.payload, await task.step("serve", world.effect, job["name"])])
 
@@ -95,7 +95,7 @@ async def serve(task, world, job):
 async def converse(task, world, job):
     """Answers one request in each of two rounds."""
     with suppress(SignalTimeout):
-        got = await task.wait_for_signal("word", timeout=YEAR)
+        got = await task.wait_for_signal("word", timeout=QUARTER)
         await task.on_end("close", int)
         await task.reply(got, heard := [*job.get("heard", ()), got.payload])
         if heard[1:]:

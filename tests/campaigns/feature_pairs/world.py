@@ -11,7 +11,8 @@ from tests.campaigns.feature_pairs.ledger import Effect, Execution
 from tests.support.databases import sessions_of
 
 HOUR = 3_600
-YEAR = 365 * 24 * HOUR
+QUARTER = 90 * 24 * HOUR
+"""A wait that outlasts every trial. Each further day costs a stop of the clock, for the budget's pruning."""
 NEVER = "never"
 """The name of a signal that nobody sends."""
 LEFT_RUNNING = {"pairs.left_running": "yes"}
