@@ -7,6 +7,7 @@ import pytest
 
 from flowfabric import Every, Failure, FlowFabric, Task
 from flowfabric.contracts.leases import ClaimBatchArgs
+from tests.campaigns.schedules.outages import WrongClock
 from tests.support.simulations import START, everywhere
 
 HOUR = timedelta(hours=1)
@@ -225,6 +226,25 @@ class TestNothingElseIsDropped:
         await sim.deploy(ff)
         await sim.settle()
         assert times == [1, 2, 3]
+
+    @pytest.mark.parametrize("created", ["by the handler", "before the worker", "after the correction"])
+    async def test_a_late_run_is_kept_if_the_clock_was_ahead_when_its_first_worker_came(self, ff, created):
+        when = Every(HOUR, catch_up="none")
+        async with WrongClock(ff, now=START + 5.5 * HOUR) as sim:
+            if created == "before the worker":
+                await ff.create_schedule("s", when, "report")
+                await sim.advance(HOUR)
+            times = hourly(ff, when=when if created == "by the handler" else Every(1_000 * HOUR))
+            await sim.deploy(ff)
+            await sim.settle()
+            await sim.move_clock(-6 if created == "before the worker" else -5)
+            if created == "after the correction":
+                await ff.create_schedule("s", when, "report")
+            await ff.pause_lane("default")
+            await sim.advance(0.75 * HOUR)
+            await ff.resume_lane("default")
+            await sim.settle()
+        assert times == [1]
 
     async def test_a_delayed_run_outlasts_an_outage(self, ff, sim):
         times = hourly(ff, when=Every(1_000 * HOUR))

@@ -64,14 +64,19 @@ def are_workers_away(
     )
 
 
+def declarations_of(work: Work, schedule: Schedule) -> KindDeclarations | None:
+    """Return the declarations of the schedule's handler, or None if no worker has ever declared it."""
+    return work.read_unchecked(KindDeclarations, kind_identity(schedule.namespace, schedule.execution_kind))
+
+
 def first_worker_at(work: Work, schedule: Schedule, at: int) -> int | None:
-    """Return when the handler's first worker arrived, if that is known and no time before ``at`` has run.
+    """Return when the handler's first worker arrived, if ``at`` came due before, and no earlier time has run.
 
     An earlier run may have had a worker that declares nothing, such as a client that claims by itself.
     """
-    declared = work.read_unchecked(
-        KindDeclarations, kind_identity(schedule.namespace, schedule.execution_kind)
-    )
+    if schedule.undeclared_up_to is None or at > schedule.undeclared_up_to:
+        return None
+    declared = declarations_of(work, schedule)
     earlier = [run.execution_id for run in schedule.runs if run.scheduled_at < at]
     if declared is None or any(
         run is None or run.started_at is not None for run in work.read_all(Execution, earlier, unchecked=True)

@@ -38,6 +38,8 @@ def follow_clock(work: Work, schedule: Schedule) -> None:
         )
         if schedule.caught_up_to is not None:
             schedule.caught_up_to = min(schedule.caught_up_to, work.now)
+        if schedule.undeclared_up_to is not None:
+            schedule.undeclared_up_to = min(schedule.undeclared_up_to, work.now)
         if schedule.next_at is not None and schedule.next_at > work.now:
             schedule.next_at = time_after(schedule.timing, work.now)
     schedule.clock_mark = work.now
