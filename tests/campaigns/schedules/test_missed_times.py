@@ -8,7 +8,7 @@ import pytest
 from flowfabric import Every, Failure, FlowFabric, Task
 from flowfabric.contracts.leases import ClaimBatchArgs
 from tests.campaigns.schedules.outages import WrongClock
-from tests.support.simulations import START, everywhere
+from tests.support.simulations import START, everywhere, on
 
 HOUR = timedelta(hours=1)
 OVERLAPS = ["skip", "queue", "cancel", "allow"]
@@ -227,10 +227,13 @@ class TestNothingElseIsDropped:
         await sim.settle()
         assert times == [1, 2, 3]
 
+    @on("memory", "sqlite", "postgres", "valkey", "cluster")
     @pytest.mark.parametrize("created", ["by the handler", "before the worker", "after the correction"])
-    async def test_a_late_run_is_kept_if_the_clock_was_ahead_when_its_first_worker_came(self, ff, created):
+    async def test_a_late_run_is_kept_if_the_clock_was_ahead_when_its_first_worker_came(
+        self, ff, sim_url, created
+    ):
         when = Every(HOUR, catch_up="none")
-        async with WrongClock(ff, now=START + 5.5 * HOUR) as sim:
+        async with WrongClock(ff, url=sim_url, now=START + 5.5 * HOUR) as sim:
             if created == "before the worker":
                 await ff.create_schedule("s", when, "report")
                 await sim.advance(HOUR)

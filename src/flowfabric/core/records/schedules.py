@@ -87,7 +87,7 @@ class Schedule(Record):
     caught_up_to: int | None = None
     """The last missed time that ``catch_up="all"`` has queued."""
     undeclared_up_to: int | None = None
-    """The last time that came due before any worker had declared the handler. None before store format 6."""
+    """The last time that came due while the handler had no declaration. None before store format 6."""
     spared_id: str = ""
     """The run for a missed time that ``overlap="cancel"`` has spared once."""
     missed: int = 0

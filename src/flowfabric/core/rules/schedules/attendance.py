@@ -64,11 +64,6 @@ def are_workers_away(
     )
 
 
-def declarations_of(work: Work, schedule: Schedule) -> KindDeclarations | None:
-    """Return the declarations of the schedule's handler, or None if no worker has ever declared it."""
-    return work.read_unchecked(KindDeclarations, kind_identity(schedule.namespace, schedule.execution_kind))
-
-
 def first_worker_at(work: Work, schedule: Schedule, at: int) -> int | None:
     """Return when the handler's first worker arrived, if ``at`` came due before, and no earlier time has run.
 
@@ -76,7 +71,9 @@ def first_worker_at(work: Work, schedule: Schedule, at: int) -> int | None:
     """
     if schedule.undeclared_up_to is None or at > schedule.undeclared_up_to:
         return None
-    declared = declarations_of(work, schedule)
+    declared = work.read_unchecked(
+        KindDeclarations, kind_identity(schedule.namespace, schedule.execution_kind)
+    )
     earlier = [run.execution_id for run in schedule.runs if run.scheduled_at < at]
     if declared is None or any(
         run is None or run.started_at is not None for run in work.read_all(Execution, earlier, unchecked=True)

@@ -19,7 +19,7 @@ from flowfabric.core.records import Execution
 from flowfabric.core.records.schedules import UnattendedTime
 from flowfabric.core.rules.declarations import declarations_in_force
 from flowfabric.core.rules.executions.cancel import cancel
-from flowfabric.core.rules.schedules.attendance import are_workers_away, declarations_of, waits_for_worker
+from flowfabric.core.rules.schedules.attendance import are_workers_away, waits_for_worker
 from flowfabric.core.rules.schedules.jitter import count_due, with_jitter
 from flowfabric.core.rules.schedules.omissions import MISSED, SKIPPED, omit
 from flowfabric.core.rules.schedules.served import is_served, unmark_served
@@ -59,7 +59,7 @@ def queue_due_times(work: Work, schedule: Schedule, *, ignore_jitter: bool = Fal
     late, punctual = _advance(work, schedule, ignore_jitter=ignore_jitter)
     if not (late or punctual or schedule.unattended):
         return
-    if (late or punctual) and declarations_of(work, schedule) is None:
+    if (late or punctual) and not declarations_in_force(work, schedule.namespace, schedule.execution_kind):
         schedule.undeclared_up_to = max(late + punctual)
     is_away = are_workers_away(work, schedule, _open_runs(work, schedule))
     if schedule.timing.catch_up is CatchUp.ALL:
