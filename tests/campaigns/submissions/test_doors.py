@@ -2,8 +2,9 @@
 
 import pytest
 
+from flowfabric.contracts import ExecutionPolicy, RetryPolicy
 from flowfabric.contracts.options import OPTION_NAMES
-from tests.campaigns.submissions.cases import DOORS, DRAWS, INTERFACES, generate
+from tests.campaigns.submissions.cases import DAY, DOORS, DRAWS, INTERFACES, Call, Case, Submission, generate
 from tests.campaigns.submissions.lock_trial import LockTrial
 from tests.campaigns.submissions.trial import Trial
 from tests.support.simulations import on
@@ -22,9 +23,27 @@ async def test_a_run_has_what_its_door_gives_it(number):
 
 
 async def test_a_parent_fails_if_its_corrected_child_loses_the_lock_whose_state_it_has_read():
-    case = generate(877105, 633)
-    assert (case.door, case.reads_state, case.declared["lock"]) == ("parent", True, None)
-    assert ["lock" in options for options in case.children] == [True, False]
+    policy = ExecutionPolicy(retry_policy=RetryPolicy(max_retries=5))
+    with_lock = {
+        "lock": "given/1",
+        "delay": 30,
+        "tags": {"team.name": "media"},
+        "budgets": ["yearly"],
+        "limits": {"tokens": 200},
+    }
+    without_lock = {"priority": 3, "deadline": 2 * DAY, "policy": policy, "limits": {"tokens": 100}}
+    case = Case(
+        name="a corrected child without its lock",
+        door="parent",
+        is_encrypted=True,
+        shape="several",
+        declared={"lock": None},
+        reads_state=True,
+        is_deployed=True,
+        submissions=[Submission("cli schedule", Call("first", 100, dry_run=True), {})],
+        correction=Submission("http", Call("second", 200, dry_run=True), {"keep_journal": True}),
+        children=(with_lock, without_lock),
+    )
     assert await Trial(case).play() == [], str(case)
 
 
