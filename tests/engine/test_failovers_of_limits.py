@@ -68,6 +68,14 @@ async def by_wait_repair(bed):
     assert await repair_waits(bed.engine) == 1
 
 
+async def test_a_wait_repair_passes_on_a_lock_whose_holder_was_lost(bed):
+    async with losing(bed.engine, partition_of(bed.new_execution_id())):
+        await locked(bed)
+    later = await locked(bed, is_near=True)
+    await by_wait_repair(bed)
+    await bed.claim(later)
+
+
 @pytest.mark.central
 @pytest.mark.parametrize("repair", [by_timer, by_wait_repair])
 @pytest.mark.parametrize("position", [1, 2])

@@ -241,6 +241,7 @@ async def assert_left_alone(engine, run):
     assert await lost_wake_up(engine, run) is None
 
 
+@pytest.mark.central
 @on("memory", "sqlite", "postgres", "valkey", "cluster")
 @pytest.mark.parametrize(("arrange", "wait"), SCENES)
 async def test_a_wake_up_is_repaired_only_once_it_is_lost(ff, sim, arrange, wait):

@@ -66,6 +66,7 @@ RELEASES = {
 }
 
 
+@pytest.mark.central
 @pytest.mark.slow
 @pytest.mark.parametrize("case", RELEASES)
 async def test_a_released_run_is_not_held_back_by_a_later_change_of_arguments(simulating, case):
