@@ -210,6 +210,13 @@ async def test_the_deadline_waits_for_longer_than_a_lease(ff, airline):
         assert (await run.state(), airline.log) == ("expired", ["+slow", "-slow"])
 
 
+@pytest.fixture
+def _no_background_renewal(monkeypatch):
+    """A renewal that finds the run cancelled would stop an unshielded step before it can succeed."""
+    monkeypatch.setattr("flowfabric.testing.simulation.runner.CHORES_S", 3_600)
+
+
+@pytest.mark.usefixtures("_no_background_renewal")  # It must precede `sim`, which starts the renewals.
 async def test_a_step_without_a_shield_that_succeeds_too_late_is_named(ff, sim, airline):
     @ff.handler
     async def trip(task: Task) -> None:
