@@ -71,17 +71,25 @@ class ExpectedEvents:
             cancelled: the stored event that follows ``event``, if that event belongs to a call whose asyncio
                 task was cancelled. Otherwise None.
         """
-        timer, parts = self._timers.get(event.key), anchor_and_kind(event.key)
+        same_key = self._timers.get(event.key)
+        if self._log.is_strict or (same_key is not None and same_key.has_duration_of(event)):
+            return same_key
+
+        # The key may have shifted. Only a timeout can be found without it, by the call that it cancelled.
         call = None if cancelled is None else self._calls.get(cancelled.key)
-        if call is None or parts is None or self._log.is_strict or (timer and timer.has_duration_of(event)):
-            return timer
-        around = [
-            other
-            for other in self._timers.values()
-            if other.kind == parts[1] != SLEEP and other.has_duration_of(event)
-            if other.key not in self._order.listed and call.branch.path.startswith(other.branch.path)
-        ]
-        return around[-1] if around else timer
+        parts = anchor_and_kind(event.key)
+        if call is None or parts is None:
+            return same_key
+        _, kind = parts
+        if kind == SLEEP:
+            return same_key
+        for timer in reversed([*self._timers.values()]):  # Of several that fit, take the latest.
+            is_alike = timer.kind == kind and timer.has_duration_of(event)
+            encloses_call = call.branch.path.startswith(timer.branch.path)
+            has_own_event = timer.key in self._order.listed
+            if is_alike and encloses_call and not has_own_event:
+                return timer
+        return same_key
 
     def may_pass_key_on(self, timer: Timer, event: Event) -> bool:
         """Return whether a stored event may belong to a later timer instead of ``timer``.
