@@ -140,16 +140,25 @@ def _matched(old: list[_Part], new: list[_Part], path: str) -> list[_Part]:
         by_value[item.value].append(item)
     if any(len(set(by_value[value])) > 1 for value in {item.value for item in new}):
         raise unclear
-    equal = [by_value[item.value].popleft() if by_value[item.value] else None for item in new]
-    gone, unmatched = [item for items in by_value.values() for item in items], equal.count(None)
-    marked = [item for item in gone if _has_marks(item)]
-    if len(marked) * unmatched > COMPARISONS_MAX:
+    originals = [by_value[item.value].popleft() if by_value[item.value] else None for item in new]
+
+    # A new item without an equal original was either added, or edited from one of the leftover old items.
+    unmatched_count = originals.count(None)
+    leftovers = [item for items in by_value.values() for item in items]
+    marked_leftovers = [item for item in leftovers if _has_marks(item)]
+    if len(marked_leftovers) * unmatched_count > COMPARISONS_MAX:
         raise unclear
+    has_added_item = unmatched_count > len(leftovers)
+    has_unmarked_leftover = len(marked_leftovers) < len(leftovers)
+
     items = []
-    for item, same in zip(new, equal, strict=True):
-        candidates = {_merged(one, item, f"{path}[]") for one in (marked if same is None else [same])}
-        if same is None and (unmatched > len(gone) or len(marked) < len(gone)):
-            candidates.add(item)
+    for item, original in zip(new, originals, strict=True):
+        if original is not None:
+            items.append(_merged(original, item, f"{path}[]"))
+            continue
+        candidates = {_merged(leftover, item, f"{path}[]") for leftover in marked_leftovers}
+        if has_added_item or has_unmarked_leftover:
+            candidates.add(item)  # In both cases, the item may inherit no marks.
         if len({_marked_text(one) for one in candidates}) > 1:
             raise unclear
         items.append(candidates.pop())
