@@ -100,6 +100,7 @@ async def sweep_rounds(engine: Context, args: SweepRoundsArgs, envelope: Envelop
 
 
 async def _past_keys(store: Store, execution: Execution, latest: Round) -> AsyncIterator[list[Key]]:
+    """Yield pages of the keys of the records that earlier rounds have left since the last sweep."""
     owner = execution.execution_id
     for generation in range(latest.swept_journals, execution.journal_generation):
         async for rows in index_pages(store, JOURNAL, index_scope(owner, str(generation)), PAGE):
@@ -108,8 +109,13 @@ async def _past_keys(store: Store, execution: Execution, latest: Round) -> Async
         yield [key_for(kind, f"{owner}/{index}") for kind in (PastAttempt, Traceback)]
     async for rows in index_pages(store, ROUND_RECORDS, owner, PAGE, upto=execution.restart_count - 1):
         yield members(rows)
+
     # The first round's records are not indexed, so that an execution without restarts pays nothing.
-    for kind in () if latest.swept_journals else (Signal, Suspension, Waitpoint, ChildGroup):
+    # The first sweep finds them by the prefix of their keys instead, and later sweeps need not look again.
+    is_first_sweep = latest.swept_journals == 0
+    if not is_first_sweep:
+        return
+    for kind in (Signal, Suspension, Waitpoint, ChildGroup):
         after = None
         while keys := await store.list_keys(key_for(kind, f"{owner}/"), after=after, limit=PAGE):
             yield keys
