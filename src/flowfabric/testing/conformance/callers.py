@@ -77,10 +77,10 @@ def command_types() -> dict[str, tuple[CommandType, dict[str, Any]]]:
         if "execution_id" in command_type.__struct_fields__ and name not in renamed
     }
     named |= {name: (known[type_name], fields) for name, (type_name, fields) in VARIANTS.items()}
-    return {name: named[name] for name in sorted(named) if name not in NOT_ABOUT_ONE}
+    return {name: named[name] for name in sorted(named) if name not in NOT_ON_AN_EXECUTION}
 
 
-NOT_ABOUT_ONE: Final = frozenset(
+NOT_ON_AN_EXECUTION: Final = frozenset(
     {"free_key", "rebind_idempotency_key", "reserve_idempotency_key", "tail_events"}
 )
 """Commands that have an ``execution_id`` field but do not act on that execution."""

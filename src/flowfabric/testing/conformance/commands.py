@@ -15,12 +15,12 @@ from flowfabric.core.state import Situation
 from flowfabric.engine.layers import operation_name
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing.conformance.base import StoreSuite
-from flowfabric.testing.conformance.callers import NOT_ABOUT_ONE, command_types
+from flowfabric.testing.conformance.callers import NOT_ON_AN_EXECUTION, command_types
 from flowfabric.testing.conformance.expectations import (
     Table,
-    answers_of,
-    expected_word,
+    expected_result,
     render,
+    run_all_commands,
     table_text,
 )
 from flowfabric.testing.conformance.situations import SITUATION_STEPS, situation_named
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
     from flowfabric.testing.dump import Dump
 
-_reference: dict[str, tuple[Table, Dump]] = {}
+_memory_results_cache: dict[str, tuple[Table, Dump]] = {}
 
 
-async def reference(situation: str) -> tuple[Table, Dump]:
+async def memory_results(situation: str) -> tuple[Table, Dump]:
     """Return the memory store's command results and final contents for a situation, computing them once."""
-    if situation not in _reference:
-        _reference[situation] = await answers_of(MemoryStore(), situation)
-    return _reference[situation]
+    if situation not in _memory_results_cache:
+        _memory_results_cache[situation] = await run_all_commands(MemoryStore(), situation)
+    return _memory_results_cache[situation]
 
 
 class CommandConformance(StoreSuite):
@@ -50,23 +50,23 @@ class CommandConformance(StoreSuite):
 
         The test also checks that refused commands, reads and repeated requests commit nothing.
         """
-        answers, stored = await answers_of(self.make_store(tmp_path), situation, self.make_bed)
-        wrong = {
-            cell: f"{word}, not {expected_word(cell)}"
-            for cell, word in answers.items()
-            if word != expected_word(cell)
+        results, stored = await run_all_commands(self.make_store(tmp_path), situation, self.make_bed)
+        mismatches = {
+            cell: f"{result}, not {expected_result(cell)}"
+            for cell, result in results.items()
+            if result != expected_result(cell)
         }
-        assert not wrong
-        _, expected = await reference(situation)
-        assert not differences(stored, expected)
+        assert not mismatches
+        _, stored_in_memory = await memory_results(situation)
+        assert not differences(stored, stored_in_memory)
 
 
 async def check_table_is_current() -> None:
     """Assert that ``expectations.toml`` equals the table regenerated from the memory store."""
     table: Table = {}
     for situation in SITUATION_STEPS:
-        cells, _ = await reference(situation)
-        table |= cells
+        results, _ = await memory_results(situation)
+        table |= results
     assert render(table) == table_text(), (
         "expectations.toml is out of date: regenerate it with `python -m flowfabric.testing.conformance` "
         "and review the diff"
@@ -76,12 +76,13 @@ async def check_table_is_current() -> None:
 def check_table_is_complete() -> None:
     """Assert that the expectations table covers every situation and every command on a single execution."""
     assert {situation_named(name) for name in SITUATION_STEPS} == set(Situation)
-    names = {name for name, (_, fixed) in command_types().items() if not fixed}
-    about_one = {
+    in_table = {name for name, (_, variant_fields) in command_types().items() if not variant_fields}
+    on_an_execution = {
         operation_name(command_type)
         for command_type in RULES
         if "execution_id" in command_type.__struct_fields__
-        and operation_name(command_type) not in NOT_ABOUT_ONE
+        and operation_name(command_type) not in NOT_ON_AN_EXECUTION
     }
-    variants = {"expire_execution", "fail_execution"}
-    assert about_one - variants <= names
+    # The table has these only with fixed field values; see `callers.VARIANTS`.
+    only_as_variants = {"expire_execution", "fail_execution"}
+    assert on_an_execution - only_as_variants <= in_table

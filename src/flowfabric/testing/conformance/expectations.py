@@ -67,14 +67,14 @@ def table_text() -> str:
     return (files("flowfabric.testing.conformance") / "expectations.toml").read_text("utf-8")
 
 
-def expected_word(cell: Cell) -> str | None:
+def expected_result(cell: Cell) -> str | None:
     """Return the expected result for a cell, or None if the table has no entry for it."""
     command, situation, caller = cell
     rows = _rows().get(command, {})
     for row in (rows.get(situation), rows.get(OTHERWISE)):
-        word = row.get(caller) if isinstance(row, dict) else row
-        if word is not None:
-            return word
+        result = row.get(caller) if isinstance(row, dict) else row
+        if result is not None:
+            return result
     return None
 
 
@@ -84,8 +84,8 @@ def render(table: Table) -> str:
     sections: dict[str, dict[str, dict[str, str]]] = defaultdict(
         lambda: {name: {} for name in SITUATION_STEPS}
     )
-    for (command, situation, caller), word in table.items():
-        sections[command][situation][caller] = word
+    for (command, situation, caller), result in table.items():
+        sections[command][situation][caller] = result
     for command in sorted(sections):
         lines += [f"[{command}]", *_section(sections[command]), ""]
     return "\n".join(lines)
@@ -99,20 +99,20 @@ def _section(rows: dict[str, dict[str, str]]) -> list[str]:
     }
     lines = [_line(OTHERWISE, usual, callers)]
     for situation, row in rows.items():
-        unusual = {caller: word for caller, word in row.items() if word != usual[caller]}
+        unusual = {caller: result for caller, result in row.items() if result != usual[caller]}
         if unusual:
             lines.append(_line(situation, unusual, callers))
     return lines
 
 
-def _line(situation: str, words: dict[str, str], callers: list[str]) -> str:
-    if len(words) == len(callers) and len(set(words.values())) == 1:
-        return f'{situation} = "{next(iter(words.values()))}"'
-    parts = ", ".join(f'{caller} = "{word}"' for caller, word in words.items())
+def _line(situation: str, results: dict[str, str], callers: list[str]) -> str:
+    if len(results) == len(callers) and len(set(results.values())) == 1:
+        return f'{situation} = "{next(iter(results.values()))}"'
+    parts = ", ".join(f'{caller} = "{result}"' for caller, result in results.items())
     return f"{situation} = {{ {parts} }}"
 
 
-async def answers_of(
+async def run_all_commands(
     store: ClockedStore, situation: str, make_bed: Callable[[ClockedStore], Bed] = Bed
 ) -> tuple[Table, Dump]:
     """Send every command from every kind of caller, each time to a new execution in the given situation.
@@ -127,7 +127,7 @@ async def answers_of(
         targets = await bring(bed, situation, len(cells))
         table: Table = {}
         for cell, target in zip(cells, targets, strict=True):
-            table[cell] = await _answer(bed, recording, cell, target)
+            table[cell] = await _run_command(bed, recording, cell, target)
         await bed.check()
         return table, await bed.dump()
 
@@ -140,41 +140,41 @@ def _cells(situation: str, sample: Target) -> list[Cell]:
     ]
 
 
-async def _answer(bed: Bed, store: RecordingStore, cell: Cell, target: Target) -> str:
+async def _run_command(bed: Bed, store: RecordingStore, cell: Cell, target: Target) -> str:
     name, _, caller = cell
     command_type, fixed = command_types()[name]
     command = await build(bed, command_type, target, caller, fixed)
     request_id = "/".join(cell)
     commits = len(store.commits)
     try:
-        answer = await bed.execute(command, request_id=request_id)
+        outcome = await bed.execute(command, request_id=request_id)
     except errors.FlowFabricError as refusal:
         assert len(store.commits) == commits, f"{cell}: the command was refused, but it committed a change"
         return refusal.code
     assert not name.startswith(READS) or len(store.commits) == commits, (
         f"{cell}: a read-only command committed a change"
     )
-    await _repeat(bed, store, command, request_id, answer)
-    return word_of(answer)
+    await _repeat(bed, store, command, request_id, outcome)
+    return short_form(outcome)
 
 
 async def _repeat(
-    bed: Bed, store: RecordingStore, command: Command[Any], request_id: str, answer: Any
+    bed: Bed, store: RecordingStore, command: Command[Any], request_id: str, outcome: Any
 ) -> None:
     commits = len(store.commits)
     again = await bed.execute(command, request_id=request_id)
-    assert again == answer, f"request {request_id} returned {answer}, but repeating it returned {again}"
+    assert again == outcome, f"request {request_id} returned {outcome}, but repeating it returned {again}"
     assert len(store.commits) == commits, f"repeating request {request_id} committed another change"
 
 
-def word_of(answer: Any) -> str:
+def short_form(outcome: Any) -> str:
     """Return an outcome's short form as used in the table, such as ``Name(detail)``."""
-    if answer is None:
+    if outcome is None:
         return "none"
-    if isinstance(answer, StrEnum):
-        return str(answer)
-    detail = next((str(getattr(answer, name)) for name in _DETAILS if hasattr(answer, name)), None)
-    name = type(answer).__name__
+    if isinstance(outcome, StrEnum):
+        return str(outcome)
+    detail = next((str(getattr(outcome, name)) for name in _DETAILS if hasattr(outcome, name)), None)
+    name = type(outcome).__name__
     return name if detail is None else f"{name}({detail})"
 
 
@@ -182,6 +182,6 @@ async def table_of_memory() -> Table:
     """Compute the whole expectations table from the memory store."""
     table: Table = {}
     for situation in SITUATION_STEPS:
-        cells, _ = await answers_of(MemoryStore(), situation)
+        cells, _ = await run_all_commands(MemoryStore(), situation)
         table |= cells
     return table
