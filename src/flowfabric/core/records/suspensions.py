@@ -117,7 +117,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
 
 
 class WaitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The journal key, the start and the timeout of the latest wait at a waitpoint, for display."""
+    """The journal key, the start and the timeout of the latest wait at a waitpoint."""
 
     name: str
     ordinal: int
@@ -174,7 +174,11 @@ class Waitpoint(RoundRecord):
     pages: tuple[PageSummary, ...] = ()
     """The pages that hold the rest of a mailbox's signals, oldest first. Only a mailbox has pages."""
     wait: WaitUse | None = None
-    """None unless a handler of format 4 has waited here. A wait with its own suspension does not set it."""
+    """The latest wait here, or None before the first.
+
+    ``suspend_branches`` sets it, for a single wait too. ``suspend_execution`` clears it, because the times of
+    its wait are those of the suspension.
+    """
     lifetime: Lifetime | None = None
     """The limit that holds during waits too. ``expires_at`` is replaced when a wait begins."""
 
