@@ -27,7 +27,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions coverage check format bench docs site campaign lower-bounds peers dist lock clean
+.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -64,6 +64,9 @@ test-versions: $(READY) ## test the oldest and newest Python, servers and librar
 
 coverage: $(READY) ## measure the source lines that the quick and the other tests reach; ARGS="--part quick" runs one part
 	@$(PY) -m tools.line_coverage -n $(JOBS) --dist worksteal $(ARGS)
+
+compat: $(READY) ## check programs, stores and workers against the last release; ARGS=--all adds earlier ones, and its tests
+	@$(PY) -m tests.project.compat $(ARGS)
 
 check: $(READY) ## format and lint of all code, types and imports of the source, and its lines by folder
 	@$(PY) -m ruff format --check $(CODE)

@@ -92,6 +92,7 @@ nav:
       - backup.md
       - security.md
       - upgrading.md
+      - compatibility.md
       - repository/SECURITY.md
   - Examples:
       - repository/examples/README.md

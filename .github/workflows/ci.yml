@@ -54,6 +54,19 @@ jobs:
       - run: make test-failover
       - run: make test-pgbouncer
 
+  compat:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # the releases are taken from the history
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make compat
+
   # Debian 12 packages the oldest Python, PostgreSQL and Valkey that we support. The image adds the newest Python.
   versions:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

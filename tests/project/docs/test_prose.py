@@ -57,9 +57,14 @@ def test_a_page_of_rules_has_an_example_before_its_first_section(page):
 
 
 @pytest.mark.slow
-def test_only_the_upgrade_page_speaks_of_earlier_releases():
+def test_only_the_pages_on_upgrades_speak_of_earlier_releases():
     pages = [ROOT / "README.md", *GUIDES, *WRITTEN]
-    assert [page for page in pages if EARLIER_RELEASES.search(visible(page))] == [REFERENCE / "upgrading.md"]
+    found = {page.name for page in pages if EARLIER_RELEASES.search(visible(page))}
+    assert found == {"compatibility.md", "upgrading.md"}
+
+
+def test_the_promise_of_compatibility_is_short():
+    assert len((ROOT / "docs/compatibility.md").read_text(encoding="utf-8").split()) < 400
 
 
 @pytest.mark.parametrize("page", FOR_USERS, ids=name_of)

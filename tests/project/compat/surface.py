@@ -1,0 +1,283 @@
+"""A description of everything that programs, scripts and dashboards rely on.
+
+This module runs with the source of any release, so it imports only what they all have.
+``python -m tests.project.compat.surface TREE`` prints the surface that the manual in that tree offers, and
+the same command with ``-`` describes the modules and names that a JSON object on standard input lists.
+"""
+
+import argparse
+import builtins
+import enum
+import functools
+import importlib
+import inspect
+import json
+import re
+import sys
+import typing
+from pathlib import Path
+
+import msgspec
+from flowfabric.observability.readings import GAUGES
+
+import flowfabric
+from flowfabric import contracts, errors, settings
+from flowfabric.cli.parser import build_parser
+from flowfabric.observability.metrics import Metrics
+from flowfabric.server.openapi import openapi_document
+
+WHOLE_MODULES = (
+    "flowfabric",
+    "flowfabric.sync",
+    "flowfabric.errors",
+    "flowfabric.contracts",
+    "flowfabric.testing",
+    "flowfabric.integrations.django",
+    "flowfabric.integrations.fastapi",
+    "flowfabric.integrations.pydantic_ai",
+    "flowfabric.integrations.sqlalchemy",
+)
+"""The modules that are public as a whole. Of the others, a name is public if the manual shows it."""
+NAMED_IN_PROSE = {
+    "flowfabric.observability.logs": {"FieldsFilter"},
+    "flowfabric.integrations.django.management.commands.flowfabric_worker": {"Command"},
+}
+RETURNED = {
+    "Budget": "change_limits",
+    "FeedOptions": "after",
+    "Quota": "busiest_keys",
+    "Reservation": "settle",
+    "ScheduleView": "next_at",
+    "SubmitOptions": "key_window",
+    "Transaction": "submit_flow",
+    "Updates": "as_sse",
+    "Worker": "stop",
+    "WorkerOptions": "lanes",
+}
+"""Classes that programs use without importing them, each with a member that tells it from its namesakes."""
+ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
+
+def surface_in_manual(tree):
+    """Describe what the manual and the examples of a tree show. Other members stay free to change."""
+    pages = [tree / "README.md", *(tree / "docs").rglob("*.md"), *(tree / "examples").rglob("*.py")]
+    manual = "\n".join(
+        page.read_text(encoding="utf-8")
+        for page in sorted(pages)
+        if "contributing" not in page.relative_to(tree).parts
+    )
+    words = set(re.findall(r"\w+", manual))
+    found = surface(modules_in(manual))
+    found["warnings"] = re.findall(r"(?m)^\| `(\w+)` \|.*\| (?:once|for each) \|$", manual)
+    found["fixtures"] = [name for name in found["fixtures"] if name in words]
+    modules = found["python"]
+    for module in WHOLE_MODULES:
+        if ".integrations." in module:
+            modules[module] = {name: value for name, value in modules[module].items() if name in words}
+    public = {name for names in modules.values() for name in names} | set(dir(builtins))
+    for names in (*modules.values(), found["returned"]):
+        for name, value in names.items():
+            if value["kind"] == "class":
+                value["bases"] = [base for base in value["bases"] if base in public]
+                value["members"] = {key: member for key, member in value["members"].items() if key in words}
+                is_constructed = f"{name}(" in manual and "engine" not in value.get("parameters", ())
+                if "fields" not in value and not is_constructed:
+                    value.pop("parameters", None)
+    return found
+
+
+def modules_in(manual):
+    """Return the names that a manual imports or documents, by module. None stands for all of a module's."""
+    shown = {module: set(names) for module, names in NAMED_IN_PROSE.items()}
+    for module, names in re.findall(r"from (flowfabric[\w.]*) import (\([^)]*\)|[\w, ]+)", manual):
+        shown.setdefault(module, set()).update(re.findall(r"\w+", names))
+    for module, section in re.findall(r"(?ms)^## Module `([\w.]+)`$(.*?)(?=^## |\Z)", manual):
+        shown.setdefault(module, set()).update(re.findall(r"(?m)^### (\w+)$", section))
+    whole = dict.fromkeys(WHOLE_MODULES)
+    return whole | shown | whole
+
+
+def surface(modules):
+    """Describe these modules and everything that is public outside Python, as JSON values."""
+    homes = {}
+    parser = build_parser()
+    [verbs] = (action for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+    found = {
+        "python": {name: describe_module(name, names, homes) for name, names in modules.items()},
+        "returned": dict(returned_classes()),
+        "fixtures": sorted(set(re.findall(r"def (ff_\w+)\(", "".join(sources().values())))),
+        "command line": {verb: describe_options(own) for verb, own in {"": parser, **verbs.choices}.items()},
+        "settings": {
+            setting.variable: {"name": setting.name, "default": repr(setting.default)}
+            for setting in settings.EVERYTHING
+        },
+        "errors": {code: bases_of(errors.error_for_code(code)) for code in errors.all_codes()},
+        "metrics": {
+            metric.name: {
+                "kind": str(getattr(metric, "kind", "")),
+                "labels": sorted(getattr(metric, "labels", ())),
+            }
+            for metric in (*Metrics().definitions, *GAUGES.values())
+        },
+        "http": openapi_document(),
+    }
+    # A type is the same type in whichever module it is defined.
+    text = json.dumps(found, default=str)
+    return json.loads(re.sub(r"flowfabric(\.[a-z_]+)+(?=\.[A-Z]|'\))", "flowfabric", text))
+
+
+def known_warnings(codes):
+    """Return those codes that an app may silence. With an unknown one, it does not start."""
+    known = []
+    for code in codes:
+        try:
+            flowfabric.FlowFabric("memory://", ignore_warnings=[code])
+        except errors.InvalidInput:
+            continue
+        known.append(code)
+    return known
+
+
+@functools.cache
+def sources():
+    """Return the text of each module of the package, by its name."""
+    root = Path(flowfabric.__file__).parent
+    return {
+        ".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"): (
+            path.read_text(encoding="utf-8")
+        )
+        for path in sorted(root.rglob("*.py"))
+    }
+
+
+def returned_classes():
+    for module, source in sources().items():
+        if {"sync", "blocking"}.isdisjoint(module.split(".")):
+            for name in sorted(RETURNED.keys() & re.findall(r"(?m)^class (\w+)", source)):
+                described = describe(getattr(importlib.import_module(module), name))
+                if RETURNED[name] in {*described["members"], *described.get("fields", ())}:
+                    yield name, described
+
+
+def describe_module(name, names, homes):
+    """Describe a module's names. ``homes`` has the module in which each object was first described."""
+    try:
+        module = importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not error.name.startswith("flowfabric"):
+            raise
+        return {}
+    names = names or getattr(module, "__all__", None)
+    names = names or [
+        key
+        for key, value in vars(module).items()
+        if not (key.startswith("_") or inspect.ismodule(value)) and getattr(value, "__module__", name) == name
+    ]
+    described = {}
+    for key in sorted(key for key in names if hasattr(module, key)):
+        value = getattr(module, key)
+        is_repeated = callable(value) and homes.setdefault(id(value), name) != name
+        described[key] = {"kind": "alias"} if is_repeated else describe(value)
+    return described
+
+
+def describe(value):
+    if inspect.isclass(value):
+        return describe_class(value)
+    if inspect.isroutine(value):
+        awaited = inspect.iscoroutinefunction(value)
+        return {"kind": "function", "awaited": awaited, "parameters": describe_parameters(value)}
+    if isinstance(value, (bool, int, float)):
+        return {"kind": "value", "value": value}
+    return {"kind": "value"}
+
+
+def describe_class(kind):
+    members = {
+        key: describe(member.__func__ if isinstance(member, (classmethod, staticmethod)) else member)
+        for base in reversed(kind.__mro__)
+        if base.__module__.startswith("flowfabric")
+        for key, member in vars(base).items()
+        if not key.startswith("_") and key != "mro"
+    }
+    described = {"kind": "class", "bases": bases_of(kind), "members": members}
+    if issubclass(kind, enum.Enum):
+        return {**described, "members": {}, "words": {member.name: member.value for member in kind}}
+    if issubclass(kind, msgspec.Struct):
+        fields = described["fields"] = {
+            field.name: {"required": field.required, "type": type_text(field.type)}
+            for field in msgspec.structs.fields(kind)
+        }
+        described["members"] = {key: member for key, member in members.items() if key not in fields}
+        if kind not in command_types() and not kind.__name__.endswith("Options"):
+            return {**described, "is_result": True}
+    elif hasattr(kind, "__total__"):
+        described["fields"] = {
+            key: {"required": key in kind.__required_keys__, "type": type_text(annotation)}
+            for key, annotation in kind.__annotations__.items()
+        }
+    try:
+        return {**described, "parameters": describe_parameters(kind)}
+    except (ValueError, TypeError):
+        return described
+
+
+@functools.cache
+def command_types():
+    """Return the structs that callers build: commands and their parts. All others are results."""
+    found, pending = set(), [getattr(contracts, name) for name in contracts.__all__ if name.endswith("Args")]
+    while pending:
+        kind = pending.pop()
+        pending += typing.get_args(kind)
+        if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and kind not in found:
+            found.add(kind)
+            pending += [field.type for field in msgspec.structs.fields(kind)]
+    return found
+
+
+def describe_parameters(function):
+    return {
+        name: {
+            "kind": parameter.kind.name,
+            "default": None if parameter.default is parameter.empty else value_text(parameter.default),
+        }
+        for name, parameter in inspect.signature(function).parameters.items()
+    }
+
+
+def describe_options(parser):
+    return {
+        word: {
+            "takes": None if action.nargs is None else str(action.nargs),
+            "choices": sorted(map(str, action.choices or ())),
+            "default": value_text(action.default),
+            "required": action.required,
+        }
+        for action in parser._actions
+        if not isinstance(action, argparse._SubParsersAction)
+        for word in action.option_strings or [f"argument {action.dest}"]
+    }
+
+
+def bases_of(kind):
+    return [base.__name__ for base in kind.__mro__[1:-1]]
+
+
+def value_text(value):
+    if isinstance(value, (set, frozenset)):
+        return str(sorted(map(str, value)))
+    return ADDRESS.sub("", repr(value))
+
+
+def type_text(kind):
+    return ADDRESS.sub("", kind.__name__ if inspect.isclass(kind) else str(kind))
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "-":
+        released = json.load(sys.stdin)
+        json.dump(
+            {**surface(released["python"]), "warnings": known_warnings(released["warnings"])}, sys.stdout
+        )
+    else:
+        json.dump(surface_in_manual(Path(sys.argv[1])), sys.stdout)
