@@ -180,6 +180,7 @@ def test_commands_without_an_engine_leave_an_older_store_unchanged(kind, store_f
     code, printed = shell.run("migrate", "--check")
     assert (code, "format 6" in printed) == (1, True)
     assert [number for number in (3, 4, 5) if f"format {number}" in printed] == [*range(store_format + 1, 6)]
+    assert printed.splitlines()[-1] == f"store format: {store_format}"
     assert asyncio.run(format_marks(shell.url)) == before
 
 
@@ -190,7 +191,7 @@ def test_commands_without_an_engine_leave_an_older_store_unchanged(kind, store_f
 def test_a_command_that_writes_upgrades_the_store(kind, store_format, line, shell, filled):
     filled(kind, store_format)
     shell.out(*line.split())
-    assert shell.out("migrate", "--check") == "the schema is up to date"
+    assert shell.out("migrate", "--check") == "the schema is up to date\nstore format: 6"
 
 
 @pytest.mark.slow

@@ -296,13 +296,14 @@ def test_migrate_makes_a_store_and_has_nothing_to_do_afterwards(shell: Shell) ->
     assert shell.out("migrate").startswith("applied: 1 ")
     assert shell.out("migrate") == "the schema is up to date"
     assert shell.json("migrate") == {"applied": []}
-    assert shell.json("migrate", "--check") == {"pending": []}
+    assert shell.json("migrate", "--check") == {"pending": [], "store_format": 6}
 
 
 def test_a_pending_migration_is_told_and_not_applied(shell: Shell) -> None:
     (shell.folder / "work.db").write_bytes(b"")
     assert shell.run("migrate", "--check")[0] == 1
     assert shell.run("migrate", "--check")[1].startswith("pending: 1 ")
+    assert shell.run("migrate", "--check")[1].endswith("\nstore format: none, because the store is new\n")
     assert (shell.folder / "work.db").read_bytes() == b""
 
 

@@ -679,7 +679,7 @@ def _store_verbs(verbs: Any) -> None:
     )
 
     verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate", writes=True)
-    verb.add("--check", "only list pending migrations, and exit with 1 if there are any")
+    verb.add("--check", "only show the store format and pending migrations; exit with 1 if any is pending")
 
     verb = _verb(
         verbs, "backup", "copy a live SQLite store to a new file", "maintenance:back_up", writes=False

@@ -206,23 +206,34 @@ async def store_exists(url: str) -> bool:
         InvalidInput: the URL is not a valid store URL.
         StoreError: the store cannot be read, or was written by a newer FlowFabric version.
     """
+    return await store_format(url) is not None
+
+
+async def store_format(url: str) -> int | None:
+    """Return a store's format without opening it, or None if the store has not been created.
+
+    Raises:
+        InvalidInput: the URL is not a valid store URL.
+        StoreError: the store cannot be read, or was written by a newer FlowFabric version.
+    """
     store, scheme = store_for(url), url.partition("://")[0]
     if scheme in VALKEY_SCHEMES:
         from flowfabric.stores import valkey
 
-        return await valkey.exists(cast("ValkeyStore", store).settings)
-    migrations: Sequence[SqliteMigration | PostgresMigration]
+        return await valkey.store_format(cast("ValkeyStore", store).settings)
+    pending: Sequence[SqliteMigration | PostgresMigration]
     if scheme in POSTGRES_SCHEMES:
         from flowfabric.stores import postgres
 
-        migrations = await postgres.pending(cast("PostgresStore", store).settings)
+        formats, pending = postgres.FORMATS, await postgres.pending(cast("PostgresStore", store).settings)
     elif (path := _file_path(url)) is not None and await asyncio.to_thread(Path(path).exists):
         from flowfabric.stores import sqlite
 
-        migrations = await asyncio.to_thread(sqlite.pending, path)
+        formats, pending = sqlite.FORMATS, await asyncio.to_thread(sqlite.pending, path)
     else:
-        return False
-    return all(migration.number > 1 for migration in migrations)
+        return None
+    applied = formats.keys() - {migration.number for migration in pending}
+    return formats[max(applied)] if applied else None
 
 
 def pending_migrations(url: str) -> tuple[str, ...]:

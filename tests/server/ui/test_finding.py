@@ -4,6 +4,7 @@ import html
 import json
 import re
 from contextlib import suppress
+from importlib.metadata import version
 from urllib.parse import quote
 
 import httpx
@@ -413,3 +414,7 @@ async def test_a_dialog_keeps_its_button_while_some_matches_are_unexamined(clien
     dialog = await read(client, "/ui/delete?kind=send")
     assert "cannot be deleted on their own" in dialog
     assert "<button" in dialog.partition("<main")[2]
+
+
+async def test_the_menu_shows_the_version_and_the_store_format(client):
+    assert f"FlowFabric {version('flowfabric')}, store format 6" in await read(client, "/ui/")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +21,7 @@ from flowfabric.cli.output import (
 )
 from flowfabric.cli.session import execute, note_new_store, open_engine
 from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.errors import StoreUnusable
 from flowfabric.stores.urls import (
     apply_migrations,
     back_up_store,
@@ -26,6 +29,7 @@ from flowfabric.stores.urls import (
     missing_file,
     pending_migrations,
     store_for,
+    store_format,
 )
 
 if TYPE_CHECKING:
@@ -99,7 +103,14 @@ def migrate(arguments: Namespace) -> int:
     note_new_store(new_file)
     status = "pending" if arguments.check else "applied"
     lines = [f"{status}: {name}" for name in migrations] or ["the schema is up to date"]
-    print_result(arguments, {status: list(migrations)}, *lines)
+    result: dict[str, object] = {status: list(migrations)}
+    if arguments.check:
+        result["store_format"] = None
+        # A Valkey user who only loads functions may not read the store, as the check above has warned.
+        with suppress(StoreUnusable):
+            found = result["store_format"] = asyncio.run(store_format(arguments.url))
+            lines.append(f"store format: {found or 'none, because the store is new'}")
+    print_result(arguments, result, *lines)
     return REFUSED if arguments.check and migrations else OK
 
 

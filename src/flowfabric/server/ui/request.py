@@ -29,6 +29,8 @@ from flowfabric.server.ui import formats
 from flowfabric.server.ui.assets import asset_path, compressed
 from flowfabric.server.ui.held_back_notice import notice_of, sentences
 from flowfabric.server.ui.tags import shown_tags, with_tag
+from flowfabric.stores.formats import STORE_FORMAT
+from flowfabric.util.version import installed_version
 
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
@@ -266,5 +268,6 @@ def _templates() -> jinja2.Environment:
     functions = inspect.getmembers(formats, inspect.isfunction)
     templates.filters.update(functions, utc=shown_time, short=short_execution_id)
     templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
+    templates.globals.update(VERSION=installed_version(), STORE_FORMAT=STORE_FORMAT)
     templates.filters.update(notice=notice_of, sentences=sentences)
     return templates

@@ -361,6 +361,8 @@ MIGRATIONS: Final = (
     Migration(12, "polls that skip dead index entries", _WRITERS + _FUNCTIONS + _HEAD_RIGHTS),
 )
 
+FORMATS: Final = {1: 1, 5: 2, 6: 3, 9: 4, 10: 5, 11: 6}
+"""The store formats, by the number of the migration with which each begins."""
 _READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, 10: 5, len(MIGRATIONS): STORE_FORMAT}
 """The formats that can be read without an upgrade, by the number of applied migrations."""
 

@@ -195,6 +195,8 @@ MIGRATIONS: Final = (
     Migration(8, "format 5: records of retries that older programs would misread", _FORMAT_5),
     Migration(9, "format 6: leases of shielded steps, which older programs would end", _FORMAT_6),
 )
+FORMATS: Final = {1: 1, 5: 2, 6: 3, 7: 4, 8: 5, 9: 6}
+"""The store formats, by the number of the migration with which each begins."""
 
 FORMAT_3_MIGRATIONS: Final = 6
 """The number of migrations that a file of format 3 has."""

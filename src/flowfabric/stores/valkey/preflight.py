@@ -10,7 +10,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.base import Durability
-from flowfabric.stores.formats import needs_upgrade
+from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import NOT_ALLOWED
 from flowfabric.stores.valkey.identity import info_fields, require_kind
@@ -310,15 +310,16 @@ def _require_layout(layout: int, shards: int, settings: Settings) -> None:
         )
 
 
-async def exists(settings: Settings) -> bool:
-    """Return whether the server has a store with this prefix.
+async def store_format(settings: Settings) -> int | None:
+    """Return the format of the server's store with this prefix, or None if it has none.
 
     Raises:
         StoreError: as for ``pending``.
     """
     with closing(Client(settings)) as client:
         client.open()
-        return await _read_layout(client) is not None
+        stored = await _read_layout(client)
+    return None if stored is None else STORE_FORMAT - len(later_formats(stored.layout))
 
 
 async def pending(settings: Settings) -> tuple[str, ...]:
