@@ -31,13 +31,15 @@ PAGES = (
 RUN_PATHS = ("/ui/executions/{}", "/v1/runs/{}/steps")
 TRANSIENT = {"given_back", "lock_release", "message", "worker_death"}
 """The record kinds that exist only between two commits. Only their types are compared."""
+PERIODIC = {"tally", "wait_scan"}
+"""The record kinds that background work writes every few seconds, so a short scene may lack them."""
 
 
 async def completeness(actor):
     """Check that the cases leave every kind of record and every state."""
     async with actor.app("default") as ff:
         kinds = {key.partition("/")[0] async for keys in key_pages(ff.engine.store) for key in keys}
-    for kind in sorted(RECORD_TYPES.keys() - kinds - TRANSIENT):
+    for kind in sorted(RECORD_TYPES.keys() - kinds - TRANSIENT - PERIODIC):
         yield f"no case leaves a record of the kind {kind}"
     async with actor.app("plain") as ff:
         for state in sorted(set(PublicState) - {PublicState.RESUMABLE}):  # which no run has
