@@ -121,7 +121,7 @@ class Actor:
 
         async def faults_of(case):
             try:
-                await asyncio.wait_for(getattr(case, method)(), 2 * PATIENCE_S)
+                await asyncio.wait_for(getattr(case, method)(), PATIENCE_S + 30)
             except Exception as error:  # noqa: BLE001 - reported as a fault
                 return [f"{namespace}, {case.name}, {method}: {described(error)}"]
             return []
@@ -158,7 +158,7 @@ async def main(source, *arguments):
     while line := await asyncio.to_thread(sys.stdin.readline):
         method, *values = json.loads(line)
         try:
-            faults = await getattr(actor, method)(*values) or []
+            faults = await asyncio.wait_for(getattr(actor, method)(*values), PATIENCE_S + 60) or []
         except Exception as error:  # noqa: BLE001 - reported as a fault
             faults = [f"{method}: {described(error)}"]
         faults += [

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.project.tree import ROOT
 
-ROW = re.compile(r"(?m)^\| (\d+) \| [\w.]+ \| `([0-9a-f]{8})` \| (\d+) \|$")
+ROW = re.compile(r"\| (\d+) \| [\w.]+ \| `([\w.]+)` \| (\d+) \|")
 
 
 class CannotJudge(Exception):
@@ -32,8 +32,13 @@ class Version(NamedTuple):
 
 def releases(root=ROOT):
     """Return the releases, oldest first."""
-    rows = ROW.findall((root / "RELEASING.md").read_text(encoding="utf-8"))
-    return [Release(int(number), commit, int(store_format)) for number, commit, store_format in rows]
+    lines = (root / "RELEASING.md").read_text(encoding="utf-8").splitlines()
+    found = []
+    for line in [line for line in lines if line.startswith("|")][2:]:
+        if not (row := ROW.fullmatch(line)):
+            raise CannotJudge(f"this row of RELEASING.md is not understood: {line}")
+        found.append(Release(int(row[1]), row[2], int(row[3])))
+    return found
 
 
 def today():

@@ -9,6 +9,7 @@ import importlib
 import json
 import re
 import sys
+import typing
 
 import msgspec
 from msgspec import inspect as types
@@ -20,6 +21,9 @@ OUTSIDE_RECORDS = {
     "event": ("Event", "family"),
     "frame": ("_StoredFrame", None),
     "log record": ("StoredLogRecord", None),
+    "blob sweep": ("LastSweep", None),
+    "Django task": ("TaskArguments", None),
+    "agent's token": ("_Token", None),
     "coded payload": ("Header", None),
     "coded parts": ("Parts", None),
     "journal order": ("Splice", None),
@@ -35,8 +39,12 @@ OUTSIDE_RECORDS = {
     "journal response": ("Recording", "status"),
     **{f"journal {name}": (name, None) for name in ("Leftover", "FailedCall", "FailedAttempt")},
     **{f"journal {name}": (name, None) for name in ("Measurement", "Rehearsed", "Choice")},
+    **{f"journal {name}": (name, None) for name in ("Carried", "CleanupCall")},
 }
-"""The structs that are stored as bytes: the class's name, and a field that tells it from its namesakes."""
+"""The structs that are stored as bytes: the class's name, and a field that tells it from its namesakes.
+
+After renaming such a class, write both names, as in ``Old|New``.
+"""
 
 
 def describe_all():
@@ -47,9 +55,10 @@ def describe_all():
     roots = {f"record {kind}": record for kind, record in RECORD_TYPES.items()}
     for label, (name, field) in OUTSIDE_RECORDS.items():
         for module, source in sources().items():
-            if re.search(rf"(?m)^class {name}\((msgspec\.Struct|\w+, )", source):
-                found = getattr(importlib.import_module(module), name)
-                if field is None or field in found.__struct_fields__:
+            if match := re.search(rf"(?m)^class ({name})\((msgspec\.Struct|\w+[,)])", source):
+                found = getattr(importlib.import_module(module), match[1])
+                is_data = issubclass(found, msgspec.Struct) or typing.is_typeddict(found)
+                if is_data and (field is None or field in found.__struct_fields__):
                     roots[label] = found
     structs = {}
     described = {label: describe(types.type_info(kind), structs) for label, kind in roots.items()}

@@ -7,6 +7,7 @@ the same command with ``-`` describes the modules and names that a JSON object o
 
 import argparse
 import builtins
+import dis
 import enum
 import functools
 import importlib
@@ -45,9 +46,12 @@ NAMED_IN_PROSE = {
 RETURNED = {
     "Budget": "change_limits",
     "FeedOptions": "after",
+    "KindList": "previous_since",
+    "Logs": "dropped",
     "Quota": "busiest_keys",
     "Reservation": "settle",
     "ScheduleView": "next_at",
+    "Step": "duration_ms",
     "SubmitOptions": "key_window",
     "Transaction": "submit_flow",
     "Updates": "as_sse",
@@ -55,6 +59,7 @@ RETURNED = {
     "WorkerOptions": "lanes",
 }
 """Classes that programs use without importing them, each with a member that tells it from its namesakes."""
+MOVED = "flowfabric._moved"
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
@@ -79,7 +84,8 @@ def surface_in_manual(tree):
         for name, value in names.items():
             if value["kind"] == "class":
                 value["bases"] = [base for base in value["bases"] if base in public]
-                value["members"] = {key: member for key, member in value["members"].items() if key in words}
+                shown = words.difference(value.pop("inner attributes"))
+                value["members"] = {key: member for key, member in value["members"].items() if key in shown}
                 is_constructed = f"{name}(" in manual and "engine" not in value.get("parameters", ())
                 if "fields" not in value and not is_constructed:
                     value.pop("parameters", None)
@@ -107,6 +113,10 @@ def surface(modules):
         "returned": dict(returned_classes()),
         "fixtures": sorted(set(re.findall(r"def (ff_\w+)\(", "".join(sources().values())))),
         "command line": {verb: describe_options(own) for verb, own in {"": parser, **verbs.choices}.items()},
+        "exit codes": dict(
+            re.findall(r"(?m)^([A-Z_]+): Final = (\d+)$", sources().get("flowfabric.cli.exits", ""))
+        ),
+        "import paths": sorted(importlib.import_module(MOVED).MOVED) if MOVED in sources() else [],
         "settings": {
             setting.variable: {"name": setting.name, "default": repr(setting.default)}
             for setting in settings.EVERYTHING
@@ -152,7 +162,7 @@ def sources():
 
 def returned_classes():
     for module, source in sources().items():
-        if {"sync", "blocking"}.isdisjoint(module.split(".")):
+        if {"sync", "blocking", "integrations"}.isdisjoint(module.split(".")):
             for name in sorted(RETURNED.keys() & re.findall(r"(?m)^class (\w+)", source)):
                 described = describe(getattr(importlib.import_module(module), name))
                 if RETURNED[name] in {*described["members"], *described.get("fields", ())}:
@@ -200,7 +210,12 @@ def describe_class(kind):
         for key, member in vars(base).items()
         if not key.startswith("_") and key != "mro"
     }
-    described = {"kind": "class", "bases": bases_of(kind), "members": members}
+    attributes = instance_attributes(kind) - members.keys()
+    inner = [
+        name for name in sorted(attributes) if not re.search(rf"(?m)^ +{name}: ", inspect.getdoc(kind) or "")
+    ]
+    members |= {name: {"kind": "value"} for name in sorted(attributes)}
+    described = {"kind": "class", "bases": bases_of(kind), "members": members, "inner attributes": inner}
     if issubclass(kind, enum.Enum):
         return {**described, "members": {}, "words": {member.name: member.value for member in kind}}
     if issubclass(kind, msgspec.Struct):
@@ -222,6 +237,19 @@ def describe_class(kind):
         return described
 
 
+def instance_attributes(kind):
+    """Return the public attributes that a class annotates, or that its constructor sets."""
+    names = set()
+    for base in kind.__mro__:
+        if base.__module__.startswith("flowfabric"):
+            names.update(inspect.get_annotations(base))
+            if inspect.isfunction(constructor := vars(base).get("__init__")):
+                names.update(
+                    one.argval for one in dis.get_instructions(constructor) if one.opname == "STORE_ATTR"
+                )
+    return {name for name in names if not name.startswith("_")}
+
+
 @functools.cache
 def command_types():
     """Return the structs that callers build: commands and their parts. All others are results."""
@@ -236,12 +264,13 @@ def command_types():
 
 
 def describe_parameters(function):
+    """Describe each parameter under the name that callers use: a positional-only one has just its number."""
     return {
-        name: {
+        f"#{number}" if parameter.kind is parameter.POSITIONAL_ONLY else name: {
             "kind": parameter.kind.name,
             "default": None if parameter.default is parameter.empty else value_text(parameter.default),
         }
-        for name, parameter in inspect.signature(function).parameters.items()
+        for number, (name, parameter) in enumerate(inspect.signature(function).parameters.items())
     }
 
 

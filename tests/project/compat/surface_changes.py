@@ -8,8 +8,11 @@ import json
 import re
 
 WIDENED = "tests/widened.txt"
-REMOVAL = re.compile(r"(?:(?:python|returned|settings|metrics|errors|warnings) .*|http [A-Z]+ \S+): gone")
-"""The differences that no list can excuse."""
+REMOVAL = re.compile(
+    r"(?!http ).*: gone|http [A-Z]+ \S+( query \S+)?: gone|http schema .* properties \S+: gone"
+)
+"""The differences that no list can excuse. Any other part of a schema may go because the schema is wider."""
+LIMITS = ("maximum", "maxLength", "maxItems", "minimum", "minLength", "minItems", "pattern", "enum")
 FEWER_ARGUMENTS = {(None, "?"), ("+", "*")}
 PROSE = {"description", "title", "summary", "examples", "example"}
 
@@ -62,13 +65,14 @@ def member_changes(place, old, new, *, is_result):
 
 def parameter_changes(place, old, new):
     kinds = {parameter["kind"] for parameter in new.values()}
+    has_gained_keywords = "VAR_KEYWORD" in kinds - {parameter["kind"] for parameter in old.values()}
     for name, parameter in old.items():
         kind, default, now = parameter["kind"], parameter["default"], new.get(name)
         if kind.startswith("VAR_"):
             if kind not in kinds and not new.keys() - old:
                 yield f"{place}: no longer takes *{name}"
         elif now is None:
-            if "VAR_KEYWORD" not in kinds or kind == "POSITIONAL_ONLY":
+            if not has_gained_keywords or kind == "POSITIONAL_ONLY":
                 yield f"{place} {name}: gone"
         elif default not in {None, now["default"]}:
             yield f"{place} {name}: default {now['default']} instead of {default}"
@@ -133,6 +137,8 @@ def schema_changes(place, old, new, *, is_request=True):
         )
         if names := after - before if is_request else before - after:
             yield f"{place}: {', '.join(sorted(names))} {'now required' if is_request else 'now optional'}"
+        if is_request and not place.endswith(" properties") and "enum" not in old:
+            yield from (f"{place} {key}: a new limit" for key in LIMITS if key in new.keys() - old)
         # Below `properties`, the keys are the names of fields, and not keywords.
         for key, value in old.items():
             if place.endswith(" properties") or not is_kept(key, value, new):

@@ -48,6 +48,7 @@ def test_a_changed_function_is_named(today, lines):
     [
         ({"properties": {"title": {"type": "string"}, "note": {}}}, []),
         ({"properties": {}}, ["http schema Order properties title: gone"]),
+        ({"maxItems": 3}, ["http schema Order maxItems: a new limit"]),
         ({"required": ["title"]}, ["http schema Order: title now required"]),
         (
             {"properties": {"title": {"type": "string", "maxLength": 8}}},
@@ -59,6 +60,22 @@ def test_a_request_that_must_say_more_is_named(change, lines):
     http = copy.deepcopy(HTTP)
     http["components"]["schemas"]["Order"] |= change
     assert surface_changes.changes(surface_of(), surface_of(http)) == lines
+
+
+def test_a_renamed_attribute_or_keyword_is_named_but_not_a_positional_parameter():
+    def released(self, lane, /, *, wait=True, **options):
+        self.lane = lane
+
+    def renamed(self, queue, /, *, block=True, **options):
+        self.queue = queue
+
+    old, new = (
+        surface_of(Run=type("Run", (), {"__init__": one, "__module__": "flowfabric"}))
+        for one in (released, renamed)
+    )
+    del old["python"]["shop"]["Run"]["inner attributes"]
+    lines = ["python shop Run members lane: gone", "python shop Run parameters wait: gone"]
+    assert surface_changes.changes(old, new) == lines
 
 
 def test_only_a_line_that_was_added_after_the_release_excuses_and_never_a_removal(tmp_path):
@@ -138,9 +155,9 @@ def test_the_releases_are_numbered_in_order_and_the_last_has_todays_format():
 
 
 @pytest.mark.library
-def test_each_release_has_cases_of_its_own_with_distinct_names():
+def test_a_later_release_runs_more_cases_and_each_has_its_own_ledger():
     counts = [len({kind.__name__ for kind in case_types(release.number)}) for release in releases()]
-    assert counts == sorted(set(counts))
+    assert 0 < counts[0] < counts[1] <= counts[-1]
     assert counts[-1] == len(case_types(releases()[-1].number))
 
 

@@ -105,7 +105,6 @@ def migrate(arguments: Namespace) -> int:
     lines = [f"{status}: {name}" for name in migrations] or ["the schema is up to date"]
     result: dict[str, object] = {status: list(migrations)}
     if arguments.check:
-        result["store_format"] = None
         # A Valkey user who only loads functions may not read the store, as the check above has warned.
         with suppress(StoreUnusable):
             found = result["store_format"] = asyncio.run(store_format(arguments.url))

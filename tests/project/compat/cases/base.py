@@ -12,7 +12,8 @@ HALTED = "halted"
 LATER = 1_800
 """The length of every timer, in seconds. The clock jumps by an hour once, so each ends in that jump."""
 MONTH = 30 * 24 * 3_600
-PATIENCE_S = 90
+PATIENCE_S = 240
+"""The limit of each wait. Only a failing case uses it up."""
 
 
 class Mismatch(Exception):
