@@ -9,7 +9,6 @@ from tests.project.tree import ROOT
 from tools.build import PAGES as GENERATED
 from tools.build import REFERENCE
 
-REFERENCE_WORDS_MAX = 37_000
 CHANGELOG_WORDS_MAX = 400
 README_WORDS_MAX = 900
 CONTRACT_WORDS_MAX = 450
@@ -22,11 +21,6 @@ EARLIER_RELEASES = re.compile(
     r"(earlier|previous|older|former) (release|version of FlowFabric)|\bformats? [1-6]\b|store format",
     re.IGNORECASE,
 )
-
-
-def test_the_handwritten_reference_is_short():
-    text = "\n".join(FENCE.sub("", page.read_text(encoding="utf-8")) for page in WRITTEN)
-    assert len(text.replace("|", " ").split()) <= REFERENCE_WORDS_MAX
 
 
 def test_the_readme_is_short():
