@@ -17,6 +17,7 @@ class Code(Enum):
 
     # Values
     STEP_TYPE_LOST = "A step without a return type gives back another value, such as a text for a `Decimal`."
+    INPUT_TYPE_LOST = "An argument for a parameter without a type reaches the handler as another value."
     RESULT_UNVALIDATED = "A result does not fit its return type, and is stored as it was returned."
     VALUE_CHANGED = "A part of a value is decoded as another class, or without one of its settings."
     VALUE_NOT_RECORDED = "A computed argument or an agent's output cannot be recorded, and may differ later."
@@ -35,6 +36,9 @@ class Code(Enum):
     STEP_SKIPPED = "A new call runs although the code has not reached a recorded step."
     STEPS_UNREACHED = "A run completes without having reached some recorded steps."
     STEP_OVERRAN = "A step could not be stopped at its time limit."
+    STEP_BLOCKS_LOOP = "A plain function that is a step of an async handler has held up the event loop."
+    LOOP_BLOCKED = "Code has blocked a worker's event loop for seconds."
+    RETRY_NOT_LISTED = "A `Retry` without a category is not retried, because `retry_on` does not list it."
     WORK_OUTSIDE_STEP = "A run is suspended while code outside steps is busy, so that code starts again."
     INTERRUPT_SWALLOWED = "A handler has caught the interrupt that should have stopped it."
     SIGNALS_UNREAD = "A run has completed without reading signals that it accepted."
@@ -42,9 +46,13 @@ class Code(Enum):
     NOBODY_TO_NOTIFY = "An approval has `notify`, but names nobody."
     USAGE_UNKNOWN = "A paid call's usage is missing or cannot be read."
     COOKIE_NOT_RECORDED = "A response to `http_client` has set a cookie, which a re-run lacks."
+    MCP_CLIENT_FRAGILE = "One failed request can end an MCP session over HTTP that other runs share."
+    SESSION_HELD = "A step starts while its Flask handler's own session holds a database connection."
+    SESSION_UNSAVED = "A Flask handler's own session ends with changes that were not committed."
 
     # Endings
     STEP_AFTER_END = "A step has succeeded after its run was cancelled or had expired, and is not recorded."
+    SHIELDED_STEP_NOT_UNDONE = "A run ends with a shielded step that was interrupted or has no compensation."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
@@ -55,10 +63,14 @@ class Code(Enum):
     CRON_BOTH_DAYS = "A `Cron` restricts both day fields, and so runs when either matches."
     SCHEDULE_TIME_DROPPED = "A schedule's `catch_up` has dropped a due time."
     LOCK_COMPUTED_LATE = "A worker computes the lock of a run by name, so later runs may overtake that run."
+    KEY_NOT_A_TEMPLATE = "A fixed lock name or quota key has a parameter's name in braces."
     LIMIT_LIFTED = "A submission's `timeout_policy` removes a limit of its handler."
     SETTING_IGNORED = "An option of the app or an environment variable has no effect."
     QUEUE_UNDECLARED = "A Django task is sent to a queue that workers may not serve."
     DECLARATION_REJECTED = "The store has refused a handler's declaration."
+    EARLIER_WORKER_RUNNING = "In a notebook, an earlier app still has a worker on the same store."
+    SIMULATION_BLOCKED = "Another thread waits for a simulation whose event loop is blocked."
+    LOGIN_REFUSED = "The store refuses further logins, so calls share the open connections."
     HASH_SEED_UNUSED = "A worker cannot use its store's hash seed."
     PLATFORM_UNSUPPORTED = "This Python, event loop or AnyIO is untested, or a hook does not work with it."
     VERSION_OUTDATED = "SQLite or Valkey has a known defect, or a client is older than its server."
@@ -81,6 +93,7 @@ PER_RUN: Final = frozenset(
         Code.COMPENSATION_UNCHECKED,
         Code.STOP_TOO_SLOW,
         Code.STEP_AFTER_END,
+        Code.SHIELDED_STEP_NOT_UNDONE,
         Code.RACE_HIDES_FAILURE,
         Code.SCHEDULE_TIME_DROPPED,
     }
