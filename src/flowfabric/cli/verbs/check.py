@@ -17,6 +17,7 @@ from flowfabric.cli.session import open_engine, pages, run
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.engine.duties import without_duties
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.worker.release import source_digest_of
@@ -34,7 +35,7 @@ CONCURRENCY: Final = 16
 
 def check(arguments: Namespace) -> int:
     """Run ``flowfabric check``. The app is not started, because starting it writes to the store."""
-    with without_upgrades():
+    with without_upgrades(), without_duties(until_exit=arguments.owns_process):
         app = load_app(arguments.app)
         arguments.url = arguments.url_given or app.url
         arguments.namespace = arguments.namespace_given or app.namespace

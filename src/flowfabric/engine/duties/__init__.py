@@ -5,6 +5,6 @@ command's rule checks again whether the entry is due. Several processes can ther
 once, and a stale entry is harmless. To avoid conflicts they take turns, in the order of ``ranks``.
 """
 
-from flowfabric.engine.duties.loop import DutyRunner
+from flowfabric.engine.duties.loop import DutyRunner, without_duties
 
-__all__ = ["DutyRunner"]
+__all__ = ["DutyRunner", "without_duties"]

@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
@@ -22,7 +22,7 @@ from flowfabric.engine.outages import LOCKED_RETRY_S
 from flowfabric.stores.scan import scan_view
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifications.notifier import Subscription
@@ -35,6 +35,26 @@ STALLED_MS_MIN: Final = 60_000
 
 The actual threshold is this value or three times the duty's interval, whichever is longer.
 """
+
+_suspensions: Final[list[object]] = []
+
+
+@contextmanager
+def without_duties(*, until_exit: bool) -> Iterator[None]:
+    """Suspend the duties of all engines of this process, whenever they were started.
+
+    This is for a command that only reads, but runs an application's code. That code may start an app, which
+    would remove runs by this machine's retention settings.
+
+    Args:
+        until_exit: whether they stay suspended after the block, because the process ends with the command.
+    """
+    _suspensions.append(suspension := object())
+    try:
+        yield
+    finally:
+        if not until_exit:
+            _suspensions.remove(suspension)
 
 
 class DutyRunner:
@@ -87,6 +107,9 @@ class DutyRunner:
                 self._engine.commit_listeners.append(timers.note_commit)
                 stack.callback(self._engine.commit_listeners.remove, timers.note_commit)
             while True:
+                if _suspensions:
+                    await asyncio.sleep(PAUSE_AFTER_FAULT_MS / 1_000)
+                    continue
                 try:
                     changes.is_informed = True
                     pause_ms = await self._sweep_if_due(duty)
@@ -130,7 +153,7 @@ class DutyRunner:
         """Fire the timers that this engine has set, until the pause is over or a sweep is requested."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + pause_ms / 1_000
-        while changes.is_informed:
+        while changes.is_informed and not _suspensions:
             next_ms = await self._fire(duty, timers) if timers.has_any else math.inf
             if (left_ms := (ends_at - loop.time()) * 1_000) <= 0:
                 return
