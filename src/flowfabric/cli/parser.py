@@ -36,7 +36,7 @@ ENVIRONMENT: Final = {
     "FF_NAMESPACE": "namespace to work in; --namespace overrides it",
     "FF_RETENTION": "how long workers and `retention` keep ended runs, such as 7d, or off "
     f"(default: {constants.DEFAULT_RETENTION_DAYS}d)",
-    "FF_FAILED_RETENTION": "how long to keep failed and expired runs, except in flows with a key "
+    "FF_FAILED_RETENTION": "how long to keep failed and expired runs "
     f"(default: FF_RETENTION if set, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d)",
     "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
     "and `keys rotate` install (default: random)",
@@ -106,6 +106,8 @@ def build_parser() -> Parser:
     # argparse also applies this converter to the subcommand's own arguments, so it must accept empty values.
     verbs.type = str
     _running_verbs(verbs)
+    _checking_verbs(verbs)
+    _submit_verb(verbs)
     _reading_verbs(verbs)
     _operating_verbs(verbs)
     _signal_verbs(verbs)
@@ -175,6 +177,8 @@ def _running_verbs(verbs: Any) -> None:
     _supervision_options(verb)
     _process_options(verb)
 
+
+def _checking_verbs(verbs: Any) -> None:
     summary = "list the unfinished runs that an app's code could not resume, without changing the store"
     verb = _verb(verbs, "check", summary, "check:check", writes=False)
     verb.add("APP", _APP)
@@ -190,8 +194,11 @@ def _running_verbs(verbs: Any) -> None:
     verb.add("--key KEY", "the run's idempotency key; if several runs have it, the newest is used")
     verb.add("--from FILE", "read the run from a recording, and open no store", dest="recording")
     verb.add("--save FILE", "also write the run to a new file, as a recording")
+    verb.add("--call", "call the handler of an ended run that has waits, but no step or child")
     verb.add("--pdb", "open Python's debugger before the failed or next step, or at the handler's exception")
 
+
+def _submit_verb(verbs: Any) -> None:
     summary = "submit a run, and optionally wait for its result"
     verb = _verb(verbs, "submit", summary, "submissions:submit", writes=True)
     verb.add("HANDLER", _KIND, dest="kind")

@@ -4,13 +4,17 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
+from flowfabric.engine.duties import DutyRunner
+from flowfabric.sync import FlowFabric, async_app_of
 from flowfabric.testing import check_recording
 from tests.cli.seeds import seed_of
+from tests.support.polling import block_until
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +27,7 @@ from flowfabric.sync import FlowFabric
 
 ff = FlowFabric(URL)
 init_app(ff, Flask("kiosk"))
-handler, tenant = ff.handler(retries=0), ContextVar("tenant")
+handler, tenant, refunds = ff.handler(retries=0), ContextVar("tenant"), []
 
 def login(password=""):
     raise ValueError(current_app.name)
@@ -57,6 +61,16 @@ def count(task: SyncTask, has_undo: bool):
     if has_undo:
         task.on_rollback("undo", int)
     task.set_state(total + 5)
+
+@handler
+def refund(task: SyncTask, ending: str):
+    task.sleep(0.01)
+    try:
+        task.wait_for_approval(question="Refund?", timeout=0.01)
+    finally:
+        refunds.append(ending)
+        if ending == "failed":
+            login()
 
 def run(kind, *given, key="run"):
     with ff, ff.worker():
@@ -129,3 +143,39 @@ def test_the_prompt_has_the_handlers_context(kiosk, kind, typed, answer):
     printed = python("-m", "flowfabric", *DEBUG, "--pdb", typed=typed)
     assert answer in printed
     assert "post-mortem" in printed
+
+
+@pytest.mark.parametrize("ending", ["timed out", "failed"])
+def test_the_handler_of_an_ended_run_with_only_waits_is_called_only_on_request(shell, kiosk, ending):
+    kiosk.run("refund", ending)
+    kiosk.refunds.clear()
+    assert "The handler was not called" in shell.out(*DEBUG)
+    assert ("--call" in shell.err, kiosk.refunds) == (True, [])
+    assert "The code fits" in shell.out(*DEBUG, "--call")
+    assert kiosk.refunds == [ending]
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("words", [DEBUG, ("check", "kiosk:ff")], ids=["debug", "check"])
+def test_no_app_of_the_process_runs_its_duties_meanwhile(shell, kiosk, monkeypatch, words):
+    kiosk.run("count", False)
+    sweeps, during = [], []
+    monkeypatch.setattr(
+        DutyRunner, "_sweep_if_due", lambda _, duty: asyncio.sleep(0, sweeps.append(duty) or 5)
+    )
+
+    def load_app(_):
+        time.sleep(0.1)  # for a sweep that had begun
+        sweeps.clear()
+        with FlowFabric(shell.url):
+            time.sleep(0.1)
+        during.extend(sweeps)
+        return async_app_of(kiosk.ff)
+
+    monkeypatch.setattr(f"flowfabric.cli.verbs.{words[0]}.load_app", load_app)
+    with FlowFabric(shell.url):  # as Django starts an app before its command
+        block_until(lambda: sweeps)
+        shell.out(*words)
+        assert during == []
+        sweeps.clear()
+        block_until(lambda: sweeps)

@@ -21,6 +21,7 @@ from flowfabric.cli.run_keys import run_with_key
 from flowfabric.cli.session import open_engine, run
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.states import state_word
+from flowfabric.engine.duties import without_duties
 from flowfabric.stores.urls import without_upgrades
 from flowfabric.util.redaction import mask
 from flowfabric.worker.debugging.following import Stop, following, latest_attempt
@@ -64,7 +65,11 @@ def debug(arguments: Namespace) -> int:
         raise UsageError("name the run in one way: by its ID, with --key KEY, or with --from FILE.")
     if arguments.pdb and arguments.json:
         raise UsageError("give either --pdb or --json, but not both.")
-    with without_upgrades(), redirect_stdout(sys.stderr) if arguments.json else nullcontext():
+    with (
+        without_upgrades(),
+        without_duties(until_exit=arguments.owns_process),
+        redirect_stdout(sys.stderr) if arguments.json else nullcontext(),
+    ):
         try:
             if arguments.recording:
                 recording = load_recording(path := Path(arguments.recording))
@@ -120,9 +125,11 @@ async def _follow(app: FlowFabric, recording: Recording, arguments: Namespace) -
         show(f"Input from {upstream.name}: {payload_text(upstream.result, upstream.encoding)}")
     if (lock_state := Outcomes(attempt.recording).lock_state()) is not None:
         show(f"State of the lock {claim.lock!r}: {lock_state}")
-    async with following(app, attempt, show_call) as stop:
+    async with following(app, attempt, show_call, needs_steps=not arguments.call) as stop:
         ending = _ending(stop, attempt)
         show("", *_lines(ending))
+        if stop.kind == "not_called" and attempt.has_steps():
+            print_note("it has only waits or similar calls; if its code is safe to repeat, add --call")
         if advice := seed_advice(recording):
             print_note(advice)  # Even code that fits may have stopped at another item of a set.
         if arguments.pdb and (stop.stack or stop.function):

@@ -46,6 +46,14 @@ _BOOKKEEPING: Final = (
         Role.UNDO,
     }
 )
+_WAITS: Final = frozenset(
+    {
+        *(Role.SLEEP, Role.WAIT, Role.DEADLINE, Role.RESTART, Role.QUESTION, Role.ARGUMENTS),
+        *(Role.WAITPOINT, Role.WAITPOINT_CLOSURE, Role.WAITPOINT_IDS),
+        *(Role.SUBMISSION, Role.RUN_CALL, Role.PART, Role.POLLING),
+    }
+)
+"""The roles of waits and of calls to other runs, with their attachments."""
 
 
 class NotRecorded(Exception):
@@ -104,17 +112,18 @@ class LatestAttempt:
         """Return whether an entry is from this attempt, as far as its time tells."""
         return entry.recorded_at > self._began_after or entry.recorded_at == self._ended_at
 
-    def has_steps(self) -> bool:
+    def has_steps(self, *, counts_waits: bool = True) -> bool:
         """Return whether the run has recorded, or failed in, a call that does more than keep the books."""
         names, bookkeeping = {self.failed_step}, {""}
+        ignored = _BOOKKEEPING if counts_waits else _BOOKKEEPING | _WAITS
         for entry in self.journal.entries:
             role, name = role_of(entry), entry.name
-            if role not in SUFFIXES and role not in _BOOKKEEPING:
+            if role not in SUFFIXES and role not in ignored:
                 return True
             while role in SUFFIXES and (owner := owner_of(name)):
                 name = owner[0]
             if role is not Role.PROCESS and role not in _RETRY_MARKERS:
-                (bookkeeping if role in _BOOKKEEPING else names).add(unescape(name))
+                (bookkeeping if role in ignored else names).add(unescape(name))
         return bool(names - bookkeeping)
 
     def has_reacted_to_failure(self) -> bool:

@@ -134,6 +134,7 @@ async def following(
     on_call: Callable[[CallOutcome], None] = lambda _: None,
     *,
     patience_s: float = math.inf,
+    needs_steps: bool = False,
 ) -> AsyncIterator[Stop]:
     """Re-run an attempt, and keep its handler where it has stopped until the block ends.
 
@@ -142,9 +143,11 @@ async def following(
         attempt: the attempt.
         on_call: a function that is given each journalled call as it ends.
         patience_s: how long the handler's code may take, not counting its time at breakpoints.
+        needs_steps: whether the handler of an ended run is called only if the run has a step or a child.
+            Without one, its effects can only be in its own code, which no worker repeats after its last wait.
     """
     with unlogged_outcomes(), reading_from(cast("AnyEngine", attempt), app._engines):  # noqa: SLF001
-        if (stop := _stop_before_call(app, attempt)) is not None:
+        if (stop := _stop_before_call(app, attempt, needs_steps=needs_steps)) is not None:
             yield _unless_undecoded(stop, attempt)
             return
         lease = ExpiredLease(attempt.claim, time.monotonic())
@@ -163,7 +166,7 @@ async def following(
             yield _unless_undecoded(follower.judge(running), attempt)
 
 
-def _stop_before_call(app: App, attempt: LatestAttempt) -> Stop | None:
+def _stop_before_call(app: App, attempt: LatestAttempt, *, needs_steps: bool) -> Stop | None:
     """Return the ending of a dry run whose handler cannot be called, or would really do its work."""
     claim = attempt.claim
     if (handler := app.handlers.get(claim.execution_kind)) is None:
@@ -175,7 +178,8 @@ def _stop_before_call(app: App, attempt: LatestAttempt) -> Stop | None:
         return Stop("interrupted", finding=_UNDECODED)
     if finding := version_misfit(handler, claim) or input_misfit(handler, claim, journal):
         return Stop("interrupted", finding=finding)
-    if handler.takes_task and attempt.has_steps():
+    has_ended = attempt.recording.run.completed_at is not None
+    if handler.takes_task and attempt.has_steps(counts_waits=not (needs_steps and has_ended)):
         return None
     if not handler.takes_task and _WORK.intersection(map(role_of, journal.entries)):
         reason = "the journal has steps, but the handler takes no Task"
