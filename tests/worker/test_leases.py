@@ -563,3 +563,22 @@ async def test_a_block_that_is_handed_over_in_an_outage_raises_no_store_error():
             await app.submit(paying)
             await is_inside.wait()
     assert seen == [asyncio.CancelledError]
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+@pytest.mark.parametrize(("pauses", "state"), [(1, "completed"), (20, "expired")])
+async def test_a_worker_counts_only_the_time_under_its_lease_towards_the_timeout(pauses, state):
+    calls = []
+    async with FlowFabric(store=MemoryStore(), reclaim_grace=60) as app:
+
+        @app.handler(timeout=1)
+        async def frozen() -> None:
+            calls.append(1)
+            for _ in range(pauses):
+                time.sleep(1.2 if pauses == 1 else 0.4)  # noqa: ASYNC251 - no renewal gets through
+                await asyncio.sleep(0.1)
+
+        async with working(app, lease_ttl_ms=300):
+            view = await (await app.submit(frozen)).wait()
+    assert (view.public_state, len(calls)) == (state, 1)

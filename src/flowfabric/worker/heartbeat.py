@@ -189,11 +189,11 @@ def _watch_limits(lease: Lease, passed_s: float | None) -> None:
     Args:
         lease: a lease with a time limit.
         passed_s: the time since the claim for which the last timer was set, or None for the first timer. A
-            wait for a pool process may have moved the timeout since.
+            wait for a pool process or a lapse of the lease may have moved the timeout since.
     """
     claim, limits = lease.claim, []
     if claim.attempt_timeout_at is not None and lease.pool_wait is not None:
-        limits.append((claim.attempt_timeout_at + lease.pool_wait.total_ms, Stop.ATTEMPT_TIMEOUT))
+        limits.append((claim.attempt_timeout_at + lease.uncounted_ms, Stop.ATTEMPT_TIMEOUT))
     # During a shielded step, the deadline is left to the store's timer, which acts like a cancellation.
     if claim.execution_deadline_at is not None and not lease.shields:
         limits.append((claim.execution_deadline_at, Stop.EXECUTION_DEADLINE))

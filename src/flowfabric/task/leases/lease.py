@@ -185,6 +185,7 @@ class Lease:
     is_rehearsal = precedes_retry = was_cancelled = has_run_ended = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
+    _lapsed_s = 0.0
     logs: LogBuffer | None = None
     shields: Shields | None = None
     observer: Observer | None = None
@@ -383,10 +384,25 @@ class Lease:
 
         So the lease never expires later on the worker than in the store.
         """
-        self.asked_at = asked_at
         if self.pool_wait is not None:
+            lapse_s = self._lapse_s()
+            self._lapsed_s, self.timed_out_at = self._lapsed_s + lapse_s, self.timed_out_at + lapse_s
             self.pool_wait.stored_ms = self.pool_wait.sent_ms
+        self.asked_at = asked_at
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
+
+    @property
+    def uncounted_ms(self) -> int:
+        """The time that does not count towards the attempt's timeout: waits for a process, and lapses."""
+        assert self.pool_wait is not None
+        return self.pool_wait.total_ms + int(1_000 * (self._lapsed_s + self._lapse_s()))
+
+    def _lapse_s(self) -> float:
+        """Return how long ago the lease has lapsed, unless the attempt had timed out by then."""
+        assert self.pool_wait is not None
+        lapsed_at = self.asked_at + self.claim.lease_ttl_ms / 1_000
+        had_time_left = self.timed_out_at + self.pool_wait.total_ms / 1_000 > lapsed_at
+        return max(0.0, time.monotonic() - lapsed_at) if had_time_left else 0.0
 
     def may_have_expired(self) -> bool:
         """Return whether another worker may own the execution by now.

@@ -66,7 +66,7 @@ class TestRenew:
         book.run(requests.progress(execution_id, fence, progress_pct=5))
         attempt = book.execution(execution_id).attempt
         assert (attempt.stream_closed_at, attempt.stream_closed_reason) == (None, None)
-        assert attempt.timeout_at == START_MS + 100_000
+        assert attempt.timeout_at == book.now + 100_000 - TTL_MS
 
     def test_a_worker_that_was_to_take_it_over_has_to_do_without(self, book):
         execution_id, fence = book.start()
@@ -251,3 +251,21 @@ def test_a_wait_for_a_process_extends_the_timeout_once(book):
     for waited_ms in (300, 300, 500, 400):
         book.run(requests.renew(execution_id, fence, waited_ms=waited_ms))
     assert book.execution(execution_id).attempt.timeout_at == timeout_at + 500
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+def test_the_time_in_which_a_lease_had_lapsed_does_not_count_towards_the_timeout(book, is_swept):
+    execution_id, fence = book.start(policy=TIMEOUT)
+    book.advance(TTL_MS + 5_000_000)
+    if is_swept:
+        book.run(requests.mark_expired(execution_id))
+    book.run(requests.renew(execution_id, fence))
+    assert book.execution(execution_id).attempt.timeout_at == book.now + 100_000 - TTL_MS
+
+
+def test_leases_that_lapse_again_and_again_use_up_the_timeout(book):
+    execution_id, fence = book.start(policy=TIMEOUT)
+    for _ in range(100_000 // TTL_MS + 1):
+        book.advance(10 * TTL_MS)
+        book.run(requests.renew(execution_id, fence))
+    assert book.execution(execution_id).attempt.timeout_at <= book.now

@@ -345,9 +345,15 @@ def remove_blocker(execution: Execution, kind: BlockerKind) -> None:
 
 
 def extend_lease(work: Work, execution: Execution, lease_ttl_ms: int, *, alone: bool | None = None) -> Lease:
-    """Extend the lease, keeping its id and epoch. The expiry time never moves earlier."""
-    lease = execution.lease
+    """Extend the lease, keeping its id and epoch. The expiry time never moves earlier.
+
+    If the lease has lapsed before the attempt timed out, the timeout moves by the time since then.
+    """
+    lease, attempt = execution.lease, execution.attempt
     assert lease is not None
+    if lease.expires_at < work.now and attempt is not None and (attempt.timeout_at or 0) > lease.expires_at:
+        timeout_at = (attempt.timeout_at or 0) + work.now - lease.expires_at
+        execution.attempt = replace(attempt, timeout_at=min(timeout_at, SAFE_INTEGER_MAX))
     renewed = replace(
         lease,
         expires_at=max(lease.expires_at, work.now + lease_ttl_ms),
@@ -364,7 +370,7 @@ def extend_lease(work: Work, execution: Execution, lease_ttl_ms: int, *, alone: 
 def regain_lease(work: Work, execution: Execution) -> tuple[Lease, Attempt]:
     """Restore an expired lease that has not been reclaimed, as if it had never expired.
 
-    This reopens the attempt's stream and restores the attempt's original timeout.
+    This reopens the attempt's stream and gives the attempt the time that it had left.
     """
     lease, attempt = execution.lease, execution.attempt
     assert lease is not None
@@ -382,7 +388,7 @@ def regain_lease(work: Work, execution: Execution) -> tuple[Lease, Attempt]:
     )
     execution.attempt = attempt
     mark_transition(work, execution)
-    return extend_lease(work, execution, lease.ttl_ms), attempt
+    return extend_lease(work, execution, lease.ttl_ms), execution.attempt
 
 
 def mark_lease_lost(
@@ -446,8 +452,8 @@ def reset_lost_leases(execution: Execution) -> None:
 
 def release_lease(work: Work, execution: Execution, reason: str) -> None:
     """Release the lease and its quota slot, and subtract the elapsed time from the attempt's timeout."""
-    attempt = execution.attempt
-    if execution.lease is None or attempt is None:
+    lease, attempt = execution.lease, execution.attempt
+    if lease is None or attempt is None:
         return
     publish_lease(work, execution, "released", reason=reason)
     if execution.admitted_round is not None:
@@ -462,7 +468,7 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
     execution.lease = None
     execution.held_back_count, execution.has_unfit_input, execution.cached_by = 0, False, ""
     if attempt.timeout_at is not None:
-        remaining = max(0, attempt.timeout_at - work.now)
+        remaining = max(0, attempt.timeout_at - min(lease.expires_at, work.now))
         execution.attempt = replace(attempt, timeout_ms=remaining, timeout_at=None)
 
 
