@@ -152,6 +152,14 @@ def test_minted_ids_sort_by_time():
     assert {uuid.UUID(text).version for text in texts} == {7}
 
 
+def test_ids_keep_their_order_while_the_clock_stands_still_and_follow_a_clock_that_is_set_back(monkeypatch):
+    monkeypatch.setattr(engine_ids.time, "time_ns", lambda: 1_800_000_000_000_000_000)
+    texts = [engine_ids.new_uuid7() for _ in range(5_000)]
+    assert texts == sorted(texts)
+    monkeypatch.setattr(engine_ids.time, "time_ns", lambda: 1_700_000_000_000_000_000)
+    assert engine_ids.new_uuid7()[:13] == engine_ids.new_uuid7(1_700_000_000_000)[:13]
+
+
 def test_lease_and_attempt_ids_are_random_uuids():
     for minted in (engine_ids.new_lease_id(), engine_ids.new_attempt_id(), engine_ids.new_flow_id()):
         assert uuid.UUID(minted).version == 4

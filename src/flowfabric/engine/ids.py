@@ -21,7 +21,12 @@ MINTED_AT_ONCE: Final = 256
 
 _FORM: Final = "xxxxxxxx-xxxx-4xxx-vxxx-xxxxxxxxxxxx "
 _VARIANT: Final = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)
+_FRACTIONS: Final = 4_096
+"""The number of parts of a millisecond that an id can tell apart."""
+_AHEAD_MAX: Final = 1_000 * _FRACTIONS
+"""How far ids may be ahead of the clock. A greater distance means that the clock was set back."""
 
+_last_time = 0
 _unused: list[str] = []
 """A pool of pre-generated random UUIDs. Generating many at once costs little more than generating one."""
 
@@ -50,10 +55,13 @@ new_lease_id = new_attempt_id = new_signal_id = new_waitpoint_id = new_suspensio
 
 def new_uuid7(now_ms: int | None = None) -> str:
     """Return a new UUID that sorts by time, which keeps new index entries close together."""
-    clock_ms, rest_ns = divmod(time.time_ns(), 1_000_000)
-    instant = f"{clock_ms if now_ms is None else now_ms:012x}"
-    # The sub-millisecond fraction keeps ids in generation order (RFC 9562, method 3).
-    return f"{instant[:8]}-{instant[8:]}-7{rest_ns * 4_096 // 1_000_000:03x}{new_uuid4()[18:]}"
+    global _last_time  # noqa: PLW0603 - the order holds for the whole process
+    # The fraction of a millisecond keeps ids in their order (RFC 9562, method 3). While a coarse clock stands
+    # still, it counts instead. No call lies between reading and writing the count, so threads cannot mix.
+    now = time.time_ns() * _FRACTIONS // 1_000_000
+    _last_time = now = _last_time + 1 if 0 <= _last_time - now < _AHEAD_MAX else now
+    instant = f"{now // _FRACTIONS if now_ms is None else now_ms:012x}"
+    return f"{instant[:8]}-{instant[8:]}-7{now % _FRACTIONS:03x}{new_uuid4()[18:]}"
 
 
 def new_execution_id(
