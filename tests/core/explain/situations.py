@@ -286,6 +286,7 @@ SITUATIONS = {
     "held back by strictness, and queued": facts(
         hold_back=records.HoldBack(reason="'charge' is not called", if_waived="'pay' runs"), workers=worker()
     ),
+    "held back for drift": blocked(BlockerKind.ROUTE, "drift: 'send' differs", 30 * SECOND),
     "paused after drift": blocked(BlockerKind.OPERATOR, first_drift=("send", 1), drift_count=2),
     "held back and paused": blocked(BlockerKind.OPERATOR, hold_back=records.HoldBack(reason="no key")),
     "held back for its input": blocked(BlockerKind.ROUTE, MISFIT, MINUTE, has_unfit_input=True),

@@ -42,6 +42,8 @@ def _held_back(execution: Execution, cause: str) -> Reason:
     advice = "Fix the cause. If it is the code, deploy code that fits, which continues the run at once."
     details: dict[str, Detail] = {"times": execution.held_back_count, "held_back": True}
     details["cause"] = sentence[len(f"{OPENING}: ") :]
+    if cause.startswith("drift: "):
+        advice = "Fix the cause, and deploy it with a change to the handler's own function or its `version`."
     if execution.has_unfit_input:
         advice = "Replay the run with a corrected input, or deploy code that fits."
     if execution.if_waived:

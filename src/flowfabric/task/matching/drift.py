@@ -69,7 +69,7 @@ class Drift:
     @property
     def reason(self) -> str:
         """The reason for which a strict app holds the run back."""
-        return f"drift: {drift_message(self._first, len(self.calls))}. {self._causes}"
+        return f"drift: {drift_message(self._first, len(self.calls), is_held_back=True)}. {self._causes}"
 
     @property
     def if_waived(self) -> str:
