@@ -13,7 +13,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from flowfabric.codec import (
     BYTES,
@@ -37,6 +37,7 @@ from flowfabric.codec.arguments import (
 from flowfabric.codec.constraints import Constraints, Converter
 from flowfabric.codec.json_form import fields_of
 from flowfabric.codec.json_readers import reader_of
+from flowfabric.codec.lost_types import first_change
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.core.payloads.input_bindings import NO_INPUT, Input, Signature, new_binding
@@ -57,6 +58,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
 log = logging.getLogger("flowfabric.worker")
+
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class Parameters:
@@ -272,7 +275,7 @@ class Parameters:
             Undecodable, Unencodable: an argument has the wrong type, or cannot be stored.
         """
         if not self.is_plain(values):
-            return self._checked(self.encode_by_name(values), ARGUMENTS)
+            return self._encode_arguments(values)
         try:
             return self.encode(next(iter(values.values()), None), is_bound=True)
         except (Undecodable, Unencodable) as error:
@@ -285,6 +288,25 @@ class Parameters:
             Undecodable, Unencodable: an argument has the wrong type, or cannot be stored.
         """
         return encode_arguments(values, lambda name: self._form_of(name, encode_value, values[name]))
+
+    def _encode_arguments(self, values: Mapping[str, Any]) -> tuple[bytes, str]:
+        encoded = self._checked(self.encode_by_name(values), ARGUMENTS)
+        for name, value in values.items():
+            if type(value) not in _SCALARS and self.type_of(name) is Any:
+                self._warn_of_lost_type(name, value, encode_value(value))
+        return encoded
+
+    def _warn_of_lost_type(self, name: str, value: Any, encoded: tuple[bytes, str]) -> None:
+        """Warn if a parameter without a type is going to get another value than the given one."""
+        if (change := first_change(value, decode_value(*encoded))) is not None:
+            warn(
+                log,
+                Code.INPUT_TYPE_LOST,
+                f"the parameter {name!r} of the handler {self._kind!r} has no type, so a {change.part} of "
+                f"the class {change.before} reaches the handler as {change.after}",
+                "Annotate the parameter",
+                handler=self._kind,
+            )
 
     def _form_of(self, name: str, convert: Callable[..., Any], *given: Any) -> Any:
         """Return an argument's type, or ``Any`` if ``convert`` refuses it but a validator may accept it."""
@@ -311,11 +333,14 @@ class Parameters:
         """
         if self.single is not None and (self.required or value is not None):
             if type(value) is dict and not is_bound and self._names_arguments(value):
-                return self._checked(self.encode_by_name(self.bind((), value)), ARGUMENTS)
+                return self._encode_arguments(self.bind((), value))
             expected = self._types[self.single]
             value = reusable(value, expected)
             if self.single not in self._constraints:
-                return encode_value(value, expected)
+                encoded = encode_value(value, expected)
+                if expected is Any and type(value) not in _SCALARS:
+                    self._warn_of_lost_type(self.single, value, encoded)
+                return encoded
             return self._checked(*encode_value(value, self._form_of(self.single, encode_value, value)))
         if self.is_empty or value is None:
             payload, encoding = encode_value(value)
@@ -329,7 +354,7 @@ class Parameters:
             values = self.bind((), fields)
         else:
             raise Undecodable(f"one value does not fill {self._listed()}; use {self._kind}.bind(...)")
-        payload, _ = self._checked(self.encode_by_name(values), ARGUMENTS)
+        payload, _ = self._encode_arguments(values)
         # A submitter without the handler sends the value as it is. Store the same bytes if nothing is lost,
         # so that both can use one idempotency key.
         with suppress(Unencodable, Undecodable):
