@@ -361,3 +361,24 @@ async def test_an_accepted_run_that_cannot_fill_the_template_fails_with_the_caus
         await ff.engine.execute(DeleteDeclarationsArgs(namespace=ff.namespace, kind="book"))
         with pytest.raises(RunFailed, match="needs a text or an integer for 'account'"):
             await (await stranger(ff)("book", None)).result()
+
+
+@pytest.mark.central
+@pytest.mark.parametrize(
+    ("text", "is_warned"),
+    [
+        ("cart/{cart}", True),
+        ("{cart.owner}/items", True),
+        *((text, False) for text in ("cart", "cart/7", "{}", "{0}", "{carts}", "{task}", "{shop}:cart")),
+        *((text, False) for text in ("{{cart}}", '{"cart": 1}', "{cart", "cart}")),
+    ],
+)
+async def test_a_fixed_key_with_a_parameter_in_braces_is_reported(ff, sim, text, is_warned):
+    async def add(task: Task, cart: str): ...
+
+    await ff.create_quota("carts", max_concurrent=1)
+    ff.handler(name="declared", lock=text)(add)
+    await ff.submit(ff.handler(name="locked")(add), "ada", lock=text)
+    await ff.submit(ff.handler(name="limited", quota="carts")(add).bind("ada"), quota_key=text)
+    await ff.submit(ff.handler(name="filled", lock=Template("cart/{cart}"))(add), "{cart}")
+    assert [code for code, _ in sim.warnings] == ["key_not_a_template"] * 3 * is_warned

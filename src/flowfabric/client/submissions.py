@@ -42,7 +42,13 @@ from flowfabric.handlers import (
 )
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.handlers.default_fields import default_checksums, without_default_fields
-from flowfabric.handlers.key_functions import is_computed, lock_name, require_places, submitted_lock
+from flowfabric.handlers.key_functions import (
+    is_computed,
+    lock_name,
+    require_places,
+    submitted_lock,
+    warn_of_fixed_key,
+)
 from flowfabric.handlers.overlap import OverlapOption, is_queued, overlap_policy, require_queued
 from flowfabric.handlers.set_order import with_input_digest, with_sorted_sets
 from flowfabric.handlers.templates import Template
@@ -205,6 +211,7 @@ class Submissions:
                 options = options.copy()
                 options["on_failure"] = self._handlers[hook]
             policy = _policy_of(options)
+            _warn_of_fixed_keys(self._known(handler), inputs, options)
             times = _time_of(options.get("delay"), "delay"), _time_of(options.get("deadline"), "deadline")
             now = await clock.now() if any(is_span for _, is_span in times) else 0
             delay_until, deadline = (at if at is None else at + now * is_span for at, is_span in times)
@@ -533,6 +540,16 @@ def _chosen_lock(
     """Return the submission's own lock or else its handler's, and whether it is the handler's."""
     own = None if options.get("lock") is None else lock_for(handler, options, value, payload, encoding)
     return (lock_for(handler, {}, value, payload, encoding), True) if own is None else (own, False)
+
+
+def _warn_of_fixed_keys(
+    handler: Handler[..., Any] | None, inputs: Sequence[Any], options: SubmitOptions
+) -> None:
+    if handler is None and inputs and isinstance(inputs[0], BoundCall):
+        handler = inputs[0].handler
+    if handler is not None:
+        for option in ("lock", "quota_key"):
+            warn_of_fixed_key(option, options.get(option), handler.kind, handler.parameters)
 
 
 def lock_for(

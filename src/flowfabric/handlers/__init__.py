@@ -40,7 +40,13 @@ from flowfabric.handlers.backoff import warn_if_cut
 from flowfabric.handlers.dependencies import dependencies_of
 from flowfabric.handlers.error_conditions import retry_conditions
 from flowfabric.handlers.failures import Failure
-from flowfabric.handlers.key_functions import KeyFunction, KeyOption, computed_key, lock_name
+from flowfabric.handlers.key_functions import (
+    KeyFunction,
+    KeyOption,
+    computed_key,
+    handler_lock,
+    lock_name,
+)
 from flowfabric.handlers.origins import origin_of
 from flowfabric.handlers.overlap import is_queued
 from flowfabric.handlers.parameters import Parameters
@@ -167,9 +173,7 @@ class Handler(Generic[P, R]):
         self.computed_quota_key = (
             None if quota_key is None else computed_key("quota_key", quota_key, self.parameters)
         )
-        self.lock = (
-            lock if lock is None or isinstance(lock, str) else computed_key("lock", lock, self.parameters)
-        )
+        self.lock = handler_lock(lock, kind, self.parameters)
         self.computes_lock = lock is not None and not isinstance(lock, str)
         self.overlap = None if is_queued(overlap) else with_size_at_most(overlap, self.parameters.max_items)
         if self.overlap is not None and lock is None:
