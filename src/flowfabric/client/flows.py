@@ -625,15 +625,20 @@ class FlowRun:
 
         return await journalled(self._sender, ("flow.state", self.flow_id), read, str)
 
-    async def wait(self) -> FlowSnapshot:
+    async def wait(self, timeout: timedelta | float | None = None) -> FlowSnapshot:
         """Wait for the flow to end, successfully or not.
 
         If the flow was cancelled, some of its members may still be running when this method returns.
+
+        Raises:
+            TimeoutError: ``timeout``, which is as for ``result``, expired before the flow ended.
         """
         if (calls := handler_calls()) is None:
-            return await self._wait_here()
+            async with result_timeout(timeout, lambda: f"The flow {self.flow_id}"):
+                return await self._wait_here()
         awaited = Awaited(f"the flow {self.flow_id}", self._look, FlowSnapshot, self._wait_here)
-        view: FlowSnapshot = await calls.wait(self._sender, ("flow.wait", self.flow_id), awaited, None)
+        name = "flow.wait", self.flow_id
+        view: FlowSnapshot = await calls.wait(self._sender, name, awaited, timeout_ms_of(timeout))
         return view
 
     async def _look(self, sender: Sender) -> Ended | Open:

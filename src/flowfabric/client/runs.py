@@ -229,16 +229,26 @@ class Run(Generic[T]):
     def _subject(self) -> str:
         return f"The run {self._execution_id}" if self._execution_id else "The run"
 
-    async def wait(self) -> RunView:
+    async def wait(self, timeout: timedelta | float | None = None) -> RunView:
         """Wait for the run to end, successfully or not, and return a snapshot of its final state.
 
         If a handler calls this method, the handler does not occupy a worker slot while it waits.
+
+        Args:
+            timeout: how long to wait, in seconds or as a timedelta; None waits for ever. A timeout does not
+                cancel the run.
+
+        Raises:
+            TimeoutError: the timeout expired before the run ended.
         """
         if (calls := handler_calls()) is None:
-            return await self._wait_here()
-        execution_id = await self._id()
+            if timeout is None:
+                return await self._wait_here()
+            async with result_timeout(timeout, self._subject):
+                return await self._wait_here()
+        timeout_ms, execution_id = timeout_ms_of(timeout), await self._id()
         awaited = self._awaited(execution_id, must_succeed=False)
-        view: RunView = await calls.wait(self._sender, ("run.wait", execution_id), awaited, None)
+        view: RunView = await calls.wait(self._sender, ("run.wait", execution_id), awaited, timeout_ms)
         return view
 
     async def _wait_here(self) -> RunView:

@@ -260,6 +260,28 @@ async def test_a_child_that_a_failed_branch_took_along_goes_on_in_the_next_attem
     assert await run.result() == [9, None]
 
 
+@pytest.mark.parametrize("kind", ["child", "detached", "run", "flow"])
+async def test_waiting_for_an_end_has_a_durable_timeout(sim, kind):
+    async def body(task):
+        if kind == "flow":
+            (flow := ff.flow("slow")).add(slowly, 5)
+            run = await ff.submit_flow(flow)
+        else:
+            run = await (
+                ff.submit(slowly, 5) if kind == "run" else task.submit(slowly, 5, detach=kind != "child")
+            )
+        with pytest.raises(TimeoutError):
+            await run.wait(timeout=HOUR)
+        await run.wait(timeout=9 * HOUR)
+        await task.sleep(HOUR)
+        return str(await run.state())
+
+    run = await start(body)
+    with pytest.raises(TimeoutError, match="has not been cancelled"):
+        await run.wait(timeout=0)
+    assert await run.result() == "completed"
+
+
 async def test_the_run_of_a_child_has_a_durable_timeout_and_can_be_cancelled(sim):
     async def body(task):
         run = await task.submit(slowly, 5)

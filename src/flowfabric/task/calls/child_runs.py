@@ -118,24 +118,27 @@ class ChildRun(Run[T]):
             result = await group.only_result(call, deadline)
             return result
 
-    async def wait(self) -> RunView:
+    async def wait(self, timeout: timedelta | float | None = None) -> RunView:
         """Wait for the child to end; see ``Run.wait``."""
         if not self._is_in_parent:
-            return await super().wait()
+            return await super().wait(timeout)
         self._group.refuse_wait_for_own_lock()
-        journal, group = self._runtime.journal, self._group
-        journal_key = journal.next_key(f"end of child {group.entry.group}", alike="awaited")
+        journal, group, timeout_ms = self._runtime.journal, self._group, milliseconds(timeout, "timeout")
+        alike = "awaited" if timeout_ms is None else f"awaited {timeout_ms}"
+        journal_key = journal.next_key(f"end of child {group.entry.group}", alike=alike)
         # Earlier releases journalled this wait as a failed call if the child did not succeed.
-        has_stored_failure = (
+        has_stored_failure = timeout_ms is None and (
             attachment_key(journal_key, Role.FAILURE, journal.count(journal_key, Role.RETRY))
             in journal.recorded
         )
         if group.is_detached and not has_stored_failure:
-            return await self._recorded_end(journal_key, None, must_succeed=False)
+            return await self._recorded_end(journal_key, timeout_ms, must_succeed=False)
         async with journal.call(journal_key, is_optional=group.is_detached) as call:
             if (failures := await group.stored_failures(call)) is None:
                 await group.require_outcome()
-            return (await group.ends(call, failures))[0]
+            subject = f"the child {self.execution_id}"
+            deadline = Deadline(self._runtime, call, journal_key, timeout_ms, subject)
+            return (await group.ends(call, failures, deadline))[0]
 
     async def cancel(self, reason: str = "cancelled by its parent", *, rollback: bool = True) -> None:
         """Cancel the child, unless it has already ended. A replay does not run it again.

@@ -331,7 +331,9 @@ class Group:
             return failures
         return None
 
-    async def ends(self, call: JournalCall, failures: FailedChildren | None) -> list[RunView]:
+    async def ends(
+        self, call: JournalCall, failures: FailedChildren | None, deadline: Deadline | None = None
+    ) -> list[RunView]:
         """Return the final state of every child.
 
         If the handler has continued after a child's failure, re-runs see the same failure, just as they see
@@ -345,7 +347,7 @@ class Group:
             if any(view.completed_at is None for view in failures.restore(views)):
                 views = await self._until_decided(call, None)
             return failures.restore(views)
-        views = await self._until_decided(call, None)
+        views = await self._until_decided(call, deadline)
         if any(view.cancellation_reason for view in views) and runtime.journal.compensations.replaying():
             # The children were cancelled together with their parent, so a rollback stops re-running the
             # handler at this call.
