@@ -44,6 +44,23 @@ def test_show_has_branches_indented_failed_tries_and_how_far_a_rollback_is(shell
 
 
 @pytest.mark.slow
+def test_only_the_whole_journal_has_the_engines_own_entries(shell):
+    ff = sync.FlowFabric(strict=True)
+
+    @ff.handler
+    async def order(task: Task):
+        await task.step("charge", str, task.attempt)
+        await task.wait_for_signal("paid", question="Paid?", timeout=60)
+
+    with simulate(ff, url=shell.url) as sim:
+        shell.url, run = sim.url, ff.submit(order)
+        sim.settle()
+        short, whole = (shell.out("show", run.execution_id, *flags) for flags in ([], ["--all"]))
+    assert re.search(r"journal\n.*\n.* charge ", short)
+    assert ("paid[0] question" in short, "paid[0] question" in whole) == (False, True)
+
+
+@pytest.mark.slow
 def test_only_a_cancellation_without_rollback_ends_it_at_once(shell, rolling_back):
     assert "is rolling back" in shell.out("cancel", rolling_back)
     assert shell.out("cancel", rolling_back, "--no-rollback").startswith("cancelled")

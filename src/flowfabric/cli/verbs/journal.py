@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.instants import shown_time
-from flowfabric.core.journal.roles import Role, parts_of, role_of, unescape
+from flowfabric.core.journal.roles import CALLS, Role, parts_of, role_of, unescape
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -14,6 +14,12 @@ if TYPE_CHECKING:
 
 JOURNAL_HEADERS: Final = ["RECORDED", "KIND", "NAME", "#", "DETAIL"]
 INDENT: Final = "  "
+_HANDLERS_ROLES: Final = CALLS | {Role.TRY, Role.PROCESS, Role.FAILURE, Role.UNDO}
+
+
+def is_handlers_entry(entry: JournalEntry) -> bool:
+    """Return whether an entry is a handler's call, or its try or outcome, and not the engine's own."""
+    return role_of(entry) in _HANDLERS_ROLES
 
 
 def journal_rows(entries: Sequence[JournalEntry]) -> list[list[str]]:

@@ -24,7 +24,7 @@ from flowfabric.cli.session import execute, open_engine, pages
 from flowfabric.cli.values import decoded_json
 from flowfabric.cli.verbs.events import format_event, shown_details
 from flowfabric.cli.verbs.history import step_lines
-from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, journal_rows
+from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, is_handlers_entry, journal_rows
 from flowfabric.cli.verbs.submissions import run_to_wire
 from flowfabric.cli.words import plain, plain_details, shown_failure
 from flowfabric.contracts.base import Command
@@ -228,6 +228,7 @@ async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> R
         listed = await read(ListStepsArgs)
         has_journal = len(listed.steps) <= ROWS_SHOWN and listed.next_cursor is None
         has_timeline = (await read(ListEventsArgs, limit=ROWS_SHOWN)).next_cursor is None
+    journal = (await read(ReadJournalArgs)).entries if has_journal else ()
     return Report(
         execution=await read(ReadExecutionInfoArgs),
         snapshot=snapshot,
@@ -241,7 +242,7 @@ async def _read(engine: AnyEngine, execution_id: str, *, is_complete: bool) -> R
         waitpoints=waitpoints.entries,
         mailbox=waitpoints.mailbox,
         notes=(await read(ReadNotesArgs)).document,
-        journal=(await read(ReadJournalArgs)).entries if has_journal else (),
+        journal=journal if is_complete else tuple(filter(is_handlers_entry, journal)),
         timeline=await _timeline(engine, execution_id) if has_timeline else [],
     )
 
