@@ -48,8 +48,9 @@ try:
     from sqlalchemy.orm.session import SessionTransactionState
     from sqlalchemy.util import await_only, greenlet_spawn
 except ImportError as error:
-    raise ImportError(
-        f"This integration needs SQLAlchemy and greenlet. {install_advice('sqlalchemy')}"
+    # SQLAlchemy itself reports a missing greenlet as a plain ImportError.
+    raise (ModuleNotFoundError if isinstance(error, ModuleNotFoundError) else ImportError)(
+        f"This integration needs SQLAlchemy and greenlet. {install_advice('sqlalchemy')}", name=error.name
     ) from error
 
 if TYPE_CHECKING:
