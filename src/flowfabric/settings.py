@@ -224,8 +224,7 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
-        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`; "
-        "it does not apply to flows with an idempotency key, or to their members",
+        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`",
     ),
     Setting(
         name="waitpoint_hmac_secret",
