@@ -1,16 +1,34 @@
-"""MCP integration: the session belongs to the worker, and each request is a step."""
+"""MCP integration: the session belongs to the worker, and each request is a step.
+
+A session is checked before each call by listing its tools, which is safe to repeat, unlike the call. A ping
+would not renew the tool's schema, and the protocol has dropped it in version 2026-07-28.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, overload
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
 
 from mcp import Client, ConnectionClosedError, SessionNotFoundError
+from mcp.server import Server
+from mcp.server.mcpserver import MCPServer
 from mcp.types import CallToolResult, Tool
 
 from flowfabric import Fatal, FlowFabric, SyncTask, Task
 from flowfabric.handlers.dependencies import Dependency
+from flowfabric.reruns.branches import current_tries
+from flowfabric.reruns.calls import engine_code
 from flowfabric.task.integration import Integration
 from flowfabric.util.arguments import refusal
 
@@ -22,14 +40,34 @@ __all__ = ["MCPTools"]
 PAGES_MAX: Final = 1_000
 """How many pages of tools are read before the list counts as endless."""
 
-_SESSION_LOST: Final = (ConnectionClosedError, SessionNotFoundError)
+log = logging.getLogger("flowfabric.worker")
+
+
+class _CheckFailed(Exception):
+    """Retires the session whose block it leaves."""
+
+
+_SESSION_LOST: Final = (_CheckFailed, ConnectionClosedError, SessionNotFoundError)
+
+
+@dataclass
+class _Session:
+    """An open client, with the outcome of its latest check."""
+
+    client: Client
+    opened_at: float
+    is_silent: bool = False
+    """Whether a step has timed out while it waited for the check."""
+    tolerated: tuple[type[Exception], object] | None = None
+    """The class and code of a check's error that a new session has not cured, while calls still succeed."""
 
 
 class MCPTools:
     """The tools of one MCP server. Create it once, outside handlers.
 
     Each worker opens one session in the first step that needs it, shares it among its runs, and closes it
-    when it stops. Sync handlers call the methods without ``await``.
+    when it stops. Before each call it lists the server's tools, and replaces the session if that fails.
+    Sync handlers call the methods without ``await``.
 
     Args:
         app: the app, whose ``dependency_overrides`` may replace ``connect``.
@@ -69,17 +107,10 @@ class MCPTools:
         run = _integration_of(task)
 
         async def list_tools() -> list[Tool]:
-            tools, cursor = [], None
-            async with run.borrow(self._session, retire_on=_SESSION_LOST) as client:
-                for _ in range(PAGES_MAX):
-                    page = await client.list_tools(cursor=cursor)
-                    tools += page.tools
-                    if not (cursor := page.next_cursor):
-                        return tools
-            raise Fatal(
-                f"the MCP server {self._name!r} lists more than {PAGES_MAX:,} pages of tools. "
-                "Check that its last page has no cursor."
-            )
+            async with self._checked_session(run) as (_, listing):
+                if isinstance(listing, Exception):
+                    raise listing
+                return listing
 
         return task.step(f"{self._name} tools", list_tools)
 
@@ -113,22 +144,102 @@ class MCPTools:
             )
 
         async def call_tool(arguments: dict[str, Any]) -> CallToolResult:
-            async with run.borrow(self._session, retire_on=_SESSION_LOST) as client:
-                result: CallToolResult = await client.call_tool(name, arguments)
+            async with self._checked_session(run, name) as (client, listing):
+                if isinstance(listing, Exception):
+                    _skip_schema_lookup(client, name)
+                with _apart_from_run(client):
+                    result: CallToolResult = await client.call_tool(name, arguments)
                 return result
 
         return task.step(f"{self._name}.{name}", call_tool, {**(arguments or {})})
 
-    async def _open_session(self) -> AsyncIterator[Client]:
+    @asynccontextmanager
+    async def _checked_session(
+        self, run: Integration, tool: str | None = None
+    ) -> AsyncIterator[tuple[Client, list[Tool] | Exception]]:
+        """Yield a client with the tools that it has just listed, after replacing the session if necessary.
+
+        If the replacement cannot list them either, yield it with its error.
+        """
+        began = time.monotonic()
+        for may_replace in (True, False):
+            with suppress(_CheckFailed):
+                async with run.borrow(self._session, retire_on=_SESSION_LOST) as session:
+                    if may_replace and session.is_silent:
+                        self._replace("TimeoutError")
+                    listing: list[Tool] | Exception
+                    try:
+                        listing, failure = await self._read_tools(session.client, tool), None
+                    except asyncio.CancelledError:
+                        # A step that has waited for the opening may have left no time for the check.
+                        session.is_silent |= session.opened_at < began and _has_timed_out()
+                        raise
+                    except Exception as error:  # noqa: BLE001 - servers refuse a lost session in many ways
+                        listing, failure = error, (type(error), getattr(error, "code", None))
+                    if may_replace and failure not in (None, session.tolerated):
+                        self._replace(type(listing).__name__)
+                    session.is_silent, session.tolerated = False, failure
+                    try:
+                        yield session.client, listing
+                    except Exception:
+                        session.tolerated = None
+                        raise
+                    return
+
+    def _replace(self, cause: str) -> NoReturn:
+        log.info("the MCP server %r has not listed its tools (%s); opening a new session", self._name, cause)
+        raise _CheckFailed
+
+    async def _read_tools(self, client: Client, wanted: str | None) -> list[Tool]:
+        """Return the tools up to the page with the wanted one. The client keeps their schemas."""
+        # A cached page says nothing about the session. A test's substitute for a client has no cache.
+        options: dict[str, Any] = {"cache_mode": "refresh"} if isinstance(client, Client) else {}
+        tools, cursor = [], None
+        for _ in range(PAGES_MAX):
+            with _apart_from_run(client):
+                page = await client.list_tools(cursor=cursor, **options)
+            tools += page.tools
+            if not (cursor := page.next_cursor) or any(tool.name == wanted for tool in page.tools):
+                return tools
+        raise Fatal(
+            f"the MCP server {self._name!r} lists more than {PAGES_MAX:,} pages of tools. "
+            "Check that its last page has no cursor."
+        )
+
+    async def _open_session(self) -> AsyncIterator[_Session]:
         try:
             async with self._overrides.get(self._connect, self._connect)() as client:
-                yield client
+                yield _Session(client, time.monotonic())
         except ExceptionGroup as group:
             # The client's task groups wrap the error, which hides it from `except` and `retry_on`.
             error: Exception = group
             while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
             raise error from error.__cause__
+
+
+def _apart_from_run(client: Client) -> AbstractContextManager[None]:
+    """Return a block whose requests start no asyncio task that is cancelled with the current run.
+
+    The HTTP transport starts a task in the caller's context for each request, and closes if one is cancelled.
+    The tools of a server in this process remain a part of the step.
+    """
+    is_in_process = not isinstance(client, Client) or isinstance(client.server, Server | MCPServer)
+    return nullcontext() if is_in_process else engine_code()
+
+
+def _has_timed_out() -> bool:
+    """Return whether the current step, or one around it, has reached its timeout or deadline."""
+    return any(one.timeout is not None and one.timeout.is_over for one in current_tries())
+
+
+def _skip_schema_lookup(client: Client, tool: str) -> None:
+    """Keep a client from listing the tools after a call, where an error would discard the tool's result.
+
+    The package has no public way to do that on an open client.
+    """
+    with suppress(AttributeError):
+        client.session._tool_output_schemas.setdefault(tool, None)  # noqa: SLF001
 
 
 def _integration_of(task: object) -> Integration:

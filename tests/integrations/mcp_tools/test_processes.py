@@ -9,7 +9,7 @@ import sys
 
 import httpx2
 import pytest
-from mcp import Client, ConnectionClosedError, SessionNotFoundError, StdioServerParameters
+from mcp import Client, ConnectionClosedError, StdioServerParameters
 
 from flowfabric import FlowFabric, Task
 from flowfabric.integrations.mcp import MCPTools
@@ -80,16 +80,11 @@ class Shop:
 
 
 @pytest.mark.parametrize(
-    ("transport", "mode", "order", "error"),
-    [
-        ("stdio", "auto", 99, ConnectionClosedError),
-        ("http", "auto", 99, ConnectionClosedError),
-        ("stdio", "legacy", 1, ConnectionClosedError),
-        ("http", "legacy", 1, SessionNotFoundError),
-    ],
+    ("transport", "mode", "order"),
+    [("stdio", "auto", 99), ("http", "auto", 99), ("stdio", "legacy", 1), ("http", "legacy", 1)],
     ids=["stdio-busy", "http-busy", "stdio-idle", "http-idle"],
 )
-async def test_a_killed_server_fails_one_call(transport, mode, order, error, *, tmp_path, python):
+async def test_a_killed_server_fails_only_a_running_call(transport, mode, order, *, tmp_path, python):
     ff, server = FlowFabric(strict=True), Shop(transport, tmp_path, python)
     shop = MCPTools(ff, "shop", lambda: Client(server.target, mode=mode))
 
@@ -97,7 +92,7 @@ async def test_a_killed_server_fails_one_call(transport, mode, order, error, *, 
     async def refund(task: Task, order: int) -> bool:
         try:
             return not (await shop.call_tool(task, "refund", {"order": order})).is_error
-        except error:
+        except ConnectionClosedError:
             return False
 
     await server.start()
@@ -106,8 +101,7 @@ async def test_a_killed_server_fails_one_call(transport, mode, order, error, *, 
         await (until(lambda: noted(tmp_path, "refunds")) if order == 99 else run.result())
         server.kill()
         await server.start()
-        lost = run if order == 99 else await ff.submit(refund, 2)
-        assert await lost.result() is False
+        assert await run.result() is (order != 99)
         later = [await ff.submit(refund, 3) for _ in range(3)]
         assert [await one.result() for one in later] == [True] * 3
     assert noted(tmp_path, "refunds") == [order, 3, 3, 3]
