@@ -31,6 +31,8 @@ from flowfabric.reruns.branches import current_tries
 from flowfabric.reruns.calls import engine_code
 from flowfabric.task.integration import Integration
 from flowfabric.util.arguments import refusal
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from flowfabric import sync
@@ -73,6 +75,7 @@ class MCPTools:
         app: the app, whose ``dependency_overrides`` may replace ``connect``.
         name: the prefix of the steps' names.
         connect: a function that returns a new ``mcp.Client``, or an async context manager that yields one.
+            Give an HTTP client ``keep_open_on_network_error=True``.
     """
 
     def __init__(
@@ -209,6 +212,15 @@ class MCPTools:
     async def _open_session(self) -> AsyncIterator[_Session]:
         try:
             async with self._overrides.get(self._connect, self._connect)() as client:
+                if _closes_on_network_error(client):
+                    warn(
+                        log,
+                        Code.MCP_CLIENT_FRAGILE,
+                        f"the HTTP client of MCPTools {self._name!r} closes after one network error, which "
+                        "fails the calls of all runs that share it",
+                        "Pass keep_open_on_network_error=True to Client, or to streamable_http_client if "
+                        "you call that",
+                    )
                 yield _Session(client, time.monotonic())
         except ExceptionGroup as group:
             # The client's task groups wrap the error, which hides it from `except` and `retry_on`.
@@ -216,6 +228,16 @@ class MCPTools:
             while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
             raise error from error.__cause__
+
+
+def _closes_on_network_error(client: Client) -> bool:
+    """Return whether an open client is known to use HTTP without ``keep_open_on_network_error``."""
+    server = getattr(client, "server", None)
+    if isinstance(server, str):
+        return not client.keep_open_on_network_error
+    # A transport from `streamable_http_client` has the option only in the frame of its generator.
+    frame = getattr(getattr(server, "gen", None), "ag_frame", None)
+    return frame is not None and not frame.f_locals.get("keep_open_on_network_error", True)
 
 
 def _apart_from_run(client: Client) -> AbstractContextManager[None]:

@@ -2,13 +2,15 @@
 
 import asyncio
 import json
+import sys
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from types import SimpleNamespace
 
 import httpx2
 import pytest
 import uvicorn
-from mcp import Client, MCPError
+from mcp import Client, MCPError, StdioServerParameters
 from mcp.client.streamable_http import streamable_http_client
 from mcp.server import Server
 from mcp.types import CallToolResult, ListToolsResult, Tool
@@ -16,6 +18,8 @@ from starlette.responses import JSONResponse, Response
 
 from flowfabric import FlowFabric, Task
 from flowfabric.integrations.mcp import MCPTools
+from flowfabric.testing import simulate
+from tests.integrations.mcp_tools import shop as program
 from tests.support.polling import until
 from tests.support.ports import free_port
 
@@ -32,8 +36,8 @@ class Shop:
         self.may_answer, self.has_cancelled = asyncio.Event(), asyncio.Event()
         self.options, self.refusals = {}, {}
         """The gateway's responses, by a session's number or a method. None is no answer."""
-        server = Server("shop", on_list_tools=self.list_tools, on_call_tool=self.call_tool)
-        self.app = server.streamable_http_app(json_response=True)
+        self.server = Server("shop", on_list_tools=self.list_tools, on_call_tool=self.call_tool)
+        self.app = self.server.streamable_http_app(json_response=True)
 
     async def list_tools(self, _context, params):
         schema = {"type": "object", "required": list(self.result)}
@@ -60,8 +64,8 @@ class Shop:
         async def receive_again():
             return messages.pop(0) if messages else await receive()
 
-        app = self.refusals.get(int(headers[b"x-session"]), self.refusals.get(method, self.app))
-        if headers[b"authorization"].decode() != self.token:
+        app = self.refusals.get(int(headers.get(b"x-session", 0)), self.refusals.get(method, self.app))
+        if headers.get(b"authorization", b"first").decode() != self.token:
             app = Response(status_code=401)
         if app is None and method == "tools/list":
             return await receive()  # until the client gives up
@@ -236,3 +240,69 @@ async def test_a_run_that_is_cancelled_during_its_call_fails_no_other_run(shop, 
     assert await result_of(ask(1)) == shop.result
     shop.may_answer.set()
     assert (await other.result(30), shop.events) == (shop.result, ["open"])
+
+
+@asynccontextmanager
+async def yielding(client):
+    async with client:
+        yield client
+
+
+def stdio(_shop):
+    return Client(StdioServerParameters(command=sys.executable, args=[program.__file__, "."]))
+
+
+KEPT = {"keep_open_on_network_error": True}
+CLIENTS = {
+    "URL": (True, lambda shop: Client(shop.url)),
+    "URL with auth": (True, lambda shop: Client(shop.url, auth=httpx2.Auth())),
+    "transport": (True, lambda shop: Client(streamable_http_client(shop.url))),
+    "yielded": (True, lambda shop: yielding(Client(shop.url))),
+    "kept URL": (False, lambda shop: Client(shop.url, **KEPT)),
+    "kept URL with auth": (False, lambda shop: Client(shop.url, auth=httpx2.Auth(), **KEPT)),
+    "kept handshake": (False, lambda shop: Client(shop.url, mode="legacy", **KEPT)),
+    "kept transport": (False, lambda shop: Client(streamable_http_client(shop.url, **KEPT))),
+    "kept and yielded": (False, lambda shop: yielding(Client(shop.url, **KEPT))),
+    "own transport": (False, lambda shop: Client(own_transport(shop.url))),
+    "in process": (False, lambda shop: Client(shop.server)),
+    "in process with handshake": (False, lambda shop: Client(shop.server, mode="legacy")),
+    "substitute": (False, lambda shop: nullcontext(Substitute(shop))),
+    "stdio": (False, stdio),
+}
+
+
+@asynccontextmanager
+async def own_transport(url):
+    async with streamable_http_client(url, **KEPT) as streams:
+        yield streams
+
+
+class Substitute:
+    def __init__(self, shop):
+        self.shop = shop
+
+    async def list_tools(self, cursor):
+        return await self.shop.list_tools(None, SimpleNamespace(cursor=cursor))
+
+    async def call_tool(self, _name, arguments):
+        return await self.shop.call_tool(None, SimpleNamespace(arguments=arguments))
+
+
+@pytest.mark.subprocess
+@pytest.mark.parametrize("client", CLIENTS)
+async def test_only_an_http_client_that_a_network_error_closes_gets_a_warning(
+    shop, client, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    ff, (is_fragile, connect) = FlowFabric(), CLIENTS[client]
+    tools = MCPTools(ff, "shop", lambda: connect(shop))
+
+    @ff.handler(retries=0)
+    async def refund(task: Task) -> bool:
+        name = (await tools.list_tools(task))[0].name
+        return (await tools.call_tool(task, name, {"order": 1})).is_error
+
+    async with simulate(ff, strict=True) as sim:
+        assert await result_of(ff.submit(refund)) is False
+    assert [warning.code for warning in sim.warnings] == ["mcp_client_fragile"] * is_fragile
+    assert all("keep_open_on_network_error=True" in warning.message for warning in sim.warnings)
