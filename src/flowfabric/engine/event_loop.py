@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import logging
 import os
 import time
 from abc import ABC, abstractmethod
@@ -22,6 +23,8 @@ from flowfabric.contracts.flows import SubmitFlowArgs
 from flowfabric.engine.codecs import Codecs
 from flowfabric.engine.outages import FaultLog, OutageGuard, current_guard, is_outage
 from flowfabric.errors import Unavailable
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -31,12 +34,16 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+log = logging.getLogger("flowfabric.engine")
+
 _SUBMISSIONS: Final = frozenset({CreateExecutionArgs, SubmitFlowArgs})
 
 POLL_S: Final = 1.0
 """The interval at which a waiting caller checks that the owning loop is still running."""
 BLOCKED_S: Final = 60.0
 """How long the owning loop may take to start a call before it counts as blocked."""
+SIMULATION_BLOCKED_S: Final = 5.0
+"""How long a simulation's loop may take to start a call before a warning says that it is blocked."""
 STOP_S: Final = 10.0
 """How long stopping an engine may take. The commands in flight get the first half, and closing the rest."""
 
@@ -75,7 +82,12 @@ class OwnerLoop:
     """A handle for calling into the event loop in which the handle was created.
 
     Calls raise ``Unavailable`` once that loop has ended.
+
+    Attributes:
+        is_simulated: whether the calls go to a simulation, which usually runs in the loop of a test.
     """
+
+    is_simulated = False
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -138,7 +150,7 @@ class _Call(Generic[T]):
         self._owner = owner
         self._make = make
         self._has_begun = self._is_given_up = False
-        self._deadline = time.monotonic() + BLOCKED_S
+        self._sent_at = time.monotonic()
         owner.require_alive()
         work = self._run()
         try:
@@ -159,7 +171,19 @@ class _Call(Generic[T]):
         has_ended = not self._owner.loop.is_running()
         if has_ended and not self.future.done():
             raise Unavailable(CUT_OFF if self._has_begun else ENDED)
-        if not self._has_begun and time.monotonic() > self._deadline:
+        if self._has_begun:
+            return
+        waited_s = time.monotonic() - self._sent_at
+        if self._owner.is_simulated and waited_s >= SIMULATION_BLOCKED_S:
+            warn(
+                log,
+                Code.SIMULATION_BLOCKED,
+                "a call from another thread is waiting for the simulation's event loop, which is blocked, as "
+                "it is by FastAPI's TestClient in an async test",
+                "Await the call instead of blocking the loop; in place of TestClient, use "
+                "httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url='http://test')",
+            )
+        if waited_s > BLOCKED_S:
             self._is_given_up = True
             raise Unavailable(CUT_OFF if self._has_begun else BLOCKED)
 

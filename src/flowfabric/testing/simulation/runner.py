@@ -231,6 +231,8 @@ class Simulation:
             exits.push_async_callback(engine.stop)
             self._warning_log.listed = self.warnings  # The scratch store says nothing about the app.
             self.engine = cast("Engine", engine)
+            assert self.engine._owner is not None
+            self.engine._owner.is_simulated = True
             self._responder = AutoResponder(lambda: self.engine, app.namespace)
             self._activity.watch(engine.notifier)
             await exits.enter_async_context(closing_shared_connections())
