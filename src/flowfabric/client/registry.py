@@ -17,7 +17,7 @@ from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy
 from flowfabric.handlers.carried import Carrier
 from flowfabric.handlers.error_conditions import TIMEOUT, error_conditions, retry_conditions
-from flowfabric.handlers.interactive import is_interactive
+from flowfabric.handlers.interactive import clear_types_at_each_cell, is_interactive, is_reloaded
 from flowfabric.handlers.key_functions import is_computed, lock_name, require_places
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.handlers.templates import Template
@@ -188,7 +188,8 @@ class HandlerRegistry(Registering, Carrier):
         """Register a function as a handler.
 
         Use it as a decorator, either bare (``@ff.handler``) or with options (``@ff.handler(retries=3)``).
-        In a notebook or at Python's prompt, it replaces a handler of the same name.
+        In a notebook or at Python's prompt, it replaces a handler of the same name. Under IPython, so does
+        the same function of a module that is reloaded.
 
         Args:
             function: an async or sync function. Its first parameter may be a ``Task``; the others are its
@@ -240,9 +241,13 @@ class HandlerRegistry(Registering, Carrier):
             if not kind:
                 raise ValueError(f"{target!r} has no name; give it one with name=")
             require(kind, Name, "name", f"1 to {NAME_CHARS_MAX} characters without control characters")
-            was_typed = is_interactive(target)
-            if kind in self.handlers and not was_typed:
+            earlier = self.handlers.get(kind)
+            may_replace = is_interactive(target) or (
+                earlier is not None and is_reloaded(target, earlier.function)
+            )
+            if earlier is not None and not may_replace:
                 raise ValueError(f"there is already a handler named {kind!r}")
+            clear_types_at_each_cell()
             handler: Handler[..., Any] = Handler(
                 target,
                 kind=kind,
@@ -262,8 +267,8 @@ class HandlerRegistry(Registering, Carrier):
                 places=places or 1,
                 overlap=overlap,
             )
-            handler.is_interactive = was_typed
-            if kind in self.handlers:
+            handler.is_interactive = may_replace
+            if earlier is not None:
                 handler.revision = os.urandom(8).hex()
             self.handlers[kind] = handler
             return handler

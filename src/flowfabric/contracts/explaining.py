@@ -53,6 +53,9 @@ class Explanation(Value):
     names: tuple[str, ...] = ()
     """The names that ``sentence`` quotes, such as those of the awaited signals. A page may stress them."""
 
+    def __str__(self) -> str:
+        return f"{self.sentence}\n{self.would_change_it}".rstrip()
+
 
 class ExplainExecutionArgs(Command[Explanation | None]):
     """Explain why a run is not running; ``None`` if it does not exist.

@@ -28,10 +28,12 @@ from multiprocessing.reduction import ForkingPickler
 from multiprocessing.util import Finalize
 from operator import attrgetter
 from pathlib import Path
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
+from flowfabric.handlers.interactive import has_prompt
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.sync.contexts import isolated_context
 from flowfabric.reruns.sync.threads import run_in_thread
@@ -393,6 +395,8 @@ def _dumps(value: Any, rule: str) -> bytes:
     buffer = io.BytesIO()
     try:
         _Pickler(buffer).dump(value)
+    except Unencodable:
+        raise
     except Exception as error:
         raise Unencodable(f"{rule}: {error}") from error
     return buffer.getvalue()
@@ -400,7 +404,16 @@ def _dumps(value: Any, rule: str) -> bytes:
 
 class _Pickler(ForkingPickler):
     def reducer_override(self, value: Any) -> Any:
-        """Pickle a function even if its module-level name refers to the handler that wraps it."""
+        """Pickle a function even if its module-level name refers to the handler that wraps it.
+
+        Refuse a function or class of an interactive session, whose main module has no file to import.
+        """
+        is_in_main = isinstance(value, (FunctionType, type)) and value.__module__ == "__main__"
+        if is_in_main and has_prompt() and not hasattr(sys.modules["__main__"], "__file__"):
+            raise Unencodable(
+                f"{value.__qualname__} is defined in a notebook or at a prompt, so another process cannot "
+                "import it. Move it into a .py file and import it from there, or remove process=True"
+            )
         if inspect.isfunction(value) and value.__module__ in sys.modules:
             with suppress(AttributeError):
                 if _function_of_handler(value.__module__, value.__qualname__) is value:

@@ -28,6 +28,7 @@ from flowfabric.codec.type_hints import (
 )
 from flowfabric.contracts.limits import JOURNAL_BYTES_MAX
 from flowfabric.handlers import Handler
+from flowfabric.handlers.interactive import has_prompt
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -173,8 +174,10 @@ def _resolved(annotation: Any, function: Any) -> tuple[Any, bool]:
     """Return the result type that an annotation names, and whether it depends on the call's arguments."""
     written = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
     module = getattr(written, "__module__", None) or ""
+    # In an interactive session, any cell may bind the annotation's names to other classes.
+    in_module = _in_module.__wrapped__ if has_prompt() else _in_module
     try:
-        cached = None if getattr(written, "__type_params__", None) else _in_module(annotation, module)
+        cached = None if getattr(written, "__type_params__", None) else in_module(annotation, module)
     except TypeError:  # an annotation may be unhashable
         cached = None
     return cached or _result_type(annotation, names_in_function(function, may_import=False))
