@@ -47,6 +47,7 @@ from flowfabric.contracts.tallies import ListKindsArgs
 from flowfabric.handlers import Handler, Target, unbound
 from flowfabric.handlers.carried import CarriedVariables, Carry
 from flowfabric.handlers.dependencies import app_dependencies
+from flowfabric.handlers.interactive import has_prompt
 from flowfabric.settings import (
     DEFAULT_URL,
     STRICT,
@@ -96,8 +97,7 @@ class FlowFabric(HandlerRegistry):
             ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or ``off``), or
             else to one day.
         failed_retention: how long to keep failed and expired runs and flows. Defaults to
-            ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days. It does not
-            apply to flows with an idempotency key, or to their members.
+            ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days.
         layers: middleware around the engine, innermost first; see ``flowfabric.engine.layers``.
         token: the API token, used when the URL points to a server. Defaults to ``FF_TOKEN``.
         metrics: the collector of this process's metrics; see ``flowfabric.observability.metrics``.
@@ -869,7 +869,7 @@ class FlowFabric(HandlerRegistry):
             constants.DEFAULT_LANE,
         )
         with self._warnings.applied():
-            return Worker(
+            worker = Worker(
                 self.engine,
                 self.handlers,
                 namespace=self.namespace,
@@ -889,6 +889,18 @@ class FlowFabric(HandlerRegistry):
                 if self._store is None and self._engines.simulated is None
                 else None,
             )
+        if has_prompt() and self._engines.simulated is None:
+            worker._session_source = self._store_identity(), self.namespace  # noqa: SLF001 - not for users
+        return worker
+
+    def _store_identity(self) -> object:
+        """Return a value that is equal for started apps on one store."""
+        from flowfabric.stores.urls import address_of
+
+        store: Any = getattr(self.engine, "store", None)
+        if self._is_opened_once():
+            return store
+        return os.path.realpath(store.path) if hasattr(store, "path") else address_of(self.url)
 
     @asynccontextmanager
     async def _open_second_engine(self) -> AsyncIterator[AnyEngine]:

@@ -40,6 +40,7 @@ from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
 from flowfabric.worker.claims import STUCK, ClaimState
 from flowfabric.worker.deadline import ShutdownDeadline
+from flowfabric.worker.earlier_workers import listed_in_session, warn_of_earlier_worker
 from flowfabric.worker.executor import install_executor
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
@@ -258,6 +259,8 @@ class Worker:
         """The event loop that the worker runs in, once started."""
         self._sync_block: AbstractContextManager[None] | None = None
         """For a sync app's worker, the block that runs it in the app's event loop."""
+        self._session_source: object = None
+        """In an interactive session, the store and namespace, which other apps' workers may share."""
 
     def __enter__(self) -> Self:
         if self._sync_block is None:
@@ -351,7 +354,12 @@ class Worker:
             StoreReplaced: the store was replaced, or upgraded by a newer version.
         """
         self._loop = asyncio.get_running_loop()
-        with self._serve_probes(), default_signals_in_children(), self._runner.warnings.applied():
+        with (
+            self._serve_probes(),
+            default_signals_in_children(),
+            self._runner.warnings.applied(),
+            listed_in_session(self._session_source, self._handlers, self._claims),
+        ):
             install_executor()
             await self._work()
 
@@ -688,6 +696,7 @@ class Worker:
             self.options = msgspec.structs.replace(self.options, lanes=lanes)
         self._claim_args = self._make_claim_args()
         self._registration.change(self._make_registration(), replaced)
+        warn_of_earlier_worker(self._claims)
 
     def _digests(self) -> tuple[str, str]:
         """Return the release and the source digest of the handlers."""
