@@ -99,6 +99,26 @@ async def test_postgres_fails_an_older_commit_that_waits_for_the_upgrade_and_all
 
 
 @pytest.mark.server
+@pytest.mark.realtime
+@pytest.mark.parametrize("store_format", [5])
+@pytest.mark.parametrize("dumped", ["state, tick, record, ff_execution, index_row", "ff_execution"])
+async def test_postgres_takes_older_commits_while_the_upgrade_waits_for_a_dump(
+    tmp_path, store_format, dumped
+):
+    store = await earlier_store("postgres", tmp_path, store_format)
+    dump, older = await connect(store), await connect(store)
+    async with dump.transaction(isolation="repeatable_read", readonly=True):
+        await dump.execute(f"LOCK TABLE {dumped} IN ACCESS SHARE MODE")
+        upgrading = asyncio.create_task(postgres_schema.migrate(store.settings))
+        await until_blocked(dump)
+        for _ in range(20):
+            await older.execute("""SELECT apply_records('{"lock_timeout_ms": 20000}', '')""", timeout=20)
+        assert not upgrading.done()
+    assert await upgrading
+    await asyncio.gather(dump.close(), older.close())
+
+
+@pytest.mark.server
 async def test_postgres_keeps_the_rights_to_its_functions(tmp_path, store_format):
     store = await earlier_store("postgres", tmp_path, store_format)
     schema = store.settings.schema

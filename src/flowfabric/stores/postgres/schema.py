@@ -369,24 +369,45 @@ _READABLE_FORMATS: Final = {0: STORE_FORMAT, 8: 3, 9: 4, 10: 5, len(MIGRATIONS):
 # Running processes lock these tables in any order. Waiting for one while holding another could deadlock, so
 # release `state` whenever the others are not free in time. That time is too short to make an autovacuum give
 # way, so the altered tables first get a weaker lock, which blocks no load or commit.
+#
+# Every load and commit queues behind a waiting request for `state`. So the request is withdrawn if a dump or
+# another long transaction holds that table, and is made again only when those have ended. Each such request
+# waits longer, or overlapping transactions could keep the migration out for ever.
 _LOCK_TABLES: Final = """
 DO $body$ DECLARE
     altered text := concat_ws(
         ', ', to_regclass($name${schema}.large_record$name$), to_regclass($name${schema}.ff_execution$name$),
         to_regclass($name${schema}.index_row$name$), to_regclass($name${schema}.reservation$name$)
     );
+    wait_ms integer := 250;
+    has_state boolean;
+    holders text[];
 BEGIN
     WHILE to_regclass($name${schema}.tick$name$) IS NOT NULL LOOP
-        EXECUTE format('LOCK TABLE %s IN SHARE UPDATE EXCLUSIVE MODE', altered);
+        has_state := false;
         BEGIN
+            EXECUTE format('LOCK TABLE %s IN SHARE UPDATE EXCLUSIVE MODE', altered);
+            PERFORM set_config('lock_timeout', wait_ms::text, true);
             LOCK TABLE {schema}.state;
+            has_state := true;
             SET LOCAL lock_timeout = 50;
             EXECUTE format('LOCK TABLE %s', altered);
             LOCK TABLE {schema}.tick;
             SET LOCAL lock_timeout = 0;
             EXIT;
         EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+            wait_ms := CASE WHEN has_state THEN wait_ms ELSE least(2 * wait_ms, 8000) END;
         END;
+        holders := NULL;
+        WHILE holders IS DISTINCT FROM '{}' LOOP
+            holders := ARRAY(
+                SELECT virtualtransaction FROM pg_catalog.pg_locks
+                WHERE relation = $name${schema}.state$name$::regclass AND granted
+                    AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+                    AND (holders IS NULL OR virtualtransaction = ANY(holders))
+            );
+            PERFORM pg_sleep(0.1);
+        END LOOP;
     END LOOP;
 END $body$
 """
