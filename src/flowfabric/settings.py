@@ -608,6 +608,12 @@ OTHERS: Final = {
     "FF_DEBUG": "If set, the command line prints a traceback with every error.",
     "DJANGO_SETTINGS_MODULE": "If set, commands that take an app and pool processes set Django up first.",
     "PYTHONHASHSEED": "If set, `worker` and `debug` use it instead of the store's hash seed.",
+    "PGUSER": "PostgreSQL's user, if the URL has none.",
+    "PGPASSWORD": "PostgreSQL's password, if the URL has none.",
+    "PGDATABASE": "PostgreSQL's database, if the URL has none.",
+    "PGPORT": "PostgreSQL's port, if the URL has none.",
+    "PGPASSFILE": "PostgreSQL's password file, if the URL has no `passfile`. Default: `~/.pgpass`.",
+    "APPDATA": "On Windows, the folder of the default password file, `postgresql/pgpass.conf`.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
         "The number of waiting runs, and of ended runs, that `bench growth` uses. Default: 1000000."

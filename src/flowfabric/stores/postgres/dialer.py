@@ -10,8 +10,15 @@ from urllib.parse import urlencode
 import asyncpg
 
 from flowfabric import errors
-from flowfabric.stores.postgres.errors import DRIVER_ERRORS, login_error, root_cause
+from flowfabric.stores.postgres.errors import (
+    DRIVER_ERRORS,
+    is_wrong_password,
+    login_error,
+    root_cause,
+    store_error,
+)
 from flowfabric.stores.postgres.parameters import SYSTEM, TLS_FILES
+from flowfabric.stores.postgres.password_file import PasswordFile
 from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
@@ -45,25 +52,39 @@ async def connect(settings: Settings, url: str) -> Any:
         Exception: the driver's error for the last address, one of ``DRIVER_ERRORS``.
     """
     link = settings.link(url)
-    arguments = _driver_arguments(settings, link)
+    arguments, file = _driver_arguments(settings, link), PasswordFile(link.driver_parameters)
     *earlier, last = link.addresses or [(None, None)]
     try:
         for host, port in earlier:
             try:
-                return await _connect_to(settings, link, host=host, port=port, **arguments)
+                return await _log_in(settings, link, file, host=host, port=port, **arguments)
             except _TRY_NEXT_ADDRESS:
                 continue
-        return await _connect_to(settings, link, host=last[0], port=last[1], **arguments)
+        return await _log_in(settings, link, file, host=last[0], port=last[1], **arguments)
     except DRIVER_ERRORS as last_error:
         cause = root_cause(last_error)
         if "startup parameter" in str(cause) and settings.pooler is None:
             raise PoolerFound from cause
         error = login_error(cause, settings, link)
+        if file.problem and is_wrong_password(cause):
+            error = errors.StoreUnusable(f"{error or store_error(cause, settings.label)} {file.problem}")
         if error is not None:
             raise error from cause
         if cause is last_error:
             raise
         raise cause from None
+
+
+async def _log_in(settings: Settings, link: Link, file: PasswordFile, **arguments: Any) -> Any:
+    """Connect to one address, with each password that the password file may mean."""
+    *earlier, last = file.passwords(arguments["host"], arguments["port"])
+    for password in earlier:
+        try:
+            return await _connect_to(settings, link, password=password, **arguments)
+        except asyncpg.PostgresError as error:
+            if not is_wrong_password(root_cause(error)):
+                raise
+    return await _connect_to(settings, link, password=last, **arguments)
 
 
 async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
@@ -100,7 +121,7 @@ async def _check_server(connection: Any, *, detect_pooler: bool) -> None:
 
 
 def _driver_arguments(settings: Settings, link: Link) -> dict[str, Any]:
-    """Return the arguments for ``asyncpg.connect``, except host and port.
+    """Return the arguments for ``asyncpg.connect``, except host, port and password.
 
     If the connection goes through a pooler, planner settings and prepared statements are not used, because a
     pooler keeps no session state.

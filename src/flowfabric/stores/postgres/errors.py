@@ -140,6 +140,12 @@ def is_retryable(error: BaseException) -> bool:
     return getattr(error, "sqlstate", None) in RETRYABLE_STATES
 
 
+def is_wrong_password(error: BaseException) -> bool:
+    """Return whether a server or a pooler has refused a login that another password might pass."""
+    is_refused = isinstance(error, asyncpg.InvalidAuthorizationSpecificationError)
+    return is_refused or "authentication failed" in str(error)
+
+
 def store_error(error: BaseException, label: str) -> errors.StoreError:
     """Translate a driver exception to a ``StoreError``.
 
