@@ -133,7 +133,7 @@ def test_no_user_has_more_permissions_than_it_needs(
     assert b"no permissions" in guarded.ask_all("ACL", "DRYRUN", user, *command)
 
 
-@pytest.mark.parametrize("command", ["info", "client|setname", "subscribe", "fcall", "mset"])
+@pytest.mark.parametrize("command", ["info", "subscribe", "fcall", "mset"])
 async def test_a_denied_command_is_named(spare: Server, tmp_path: Path, command: str) -> None:
     """MSET is called only inside a function."""
     assert spare.ask("ACL", "SETUSER", "worker", "+@all", f"-{command}") == b"+OK"
@@ -146,6 +146,23 @@ async def test_a_denied_command_is_named(spare: Server, tmp_path: Path, command:
     with pytest.raises(errors.StoreError, match=f"may not run {command.upper().replace('|', ' ')}"):
         await write()
     await store.close()
+
+
+@pytest.mark.parametrize("rule", ["-client|capa", "-client|setname", "-client", "renamed"])
+async def test_an_optional_command_may_be_denied_or_missing(tmp_path: Path, rule: str) -> None:
+    settings = {"rename_command": "CLIENT hidden"} if rule == "renamed" else {}
+    server = Server(
+        user=f"worker on >{WORKER['password']} ~* &* +@all {'' if settings else rule}", **settings
+    )
+    store = server.store(tmp_path, database=1, **WORKER)
+    try:
+        await store.open()
+        await store.commit(creation(counter()))
+        assert not await store.wait_for_change(1)
+        assert b"db1:keys=" in server.ask_all("INFO", "keyspace")
+    finally:
+        await store.close()
+        server.remove()
 
 
 def test_an_unknown_command_is_named_without_its_arguments(spare: Server) -> None:

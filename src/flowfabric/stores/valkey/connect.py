@@ -11,7 +11,7 @@ from hiredis import ReplyError
 from flowfabric import errors
 from flowfabric.stores.keepalive import Keepalive
 from flowfabric.stores.valkey.connection import Connection
-from flowfabric.stores.valkey.errors import checked
+from flowfabric.stores.valkey.errors import NOT_ALLOWED, checked
 from flowfabric.stores.valkey.identity import info_fields, require_kind
 from flowfabric.util.forks import close_in_children
 
@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 CLIENT_NAME: Final = "flowfabric"
+_OPTIONAL: Final[tuple[Command, ...]] = (("CLIENT", "SETNAME", CLIENT_NAME), ("CLIENT", "CAPA", "redirect"))
+"""The commands that a data server may deny or lack, as hosted services do.
+
+The second asks the server to redirect reads, instead of returning stale data, if it is demoted to a replica.
+"""
 
 
 async def connect(
@@ -98,13 +103,14 @@ async def _handshake(connection: Connection, settings: Settings) -> None:
     if settings.password is not None:
         user = () if settings.username is None else (settings.username,)
         commands.append(("AUTH", *user, settings.password))
-    if settings.primary is None:
-        commands.append(("CLIENT", "SETNAME", CLIENT_NAME))
-        # Ask the server to redirect reads, instead of returning stale data, if it is demoted to a replica.
-        commands.append(("CLIENT", "CAPA", "redirect"))
     if settings.database:
         commands.append(("SELECT", settings.database))
-    *replies, info = await connection.send([*commands, ("INFO", "server")])
+    optional = _OPTIONAL if settings.primary is None else ()
+    *replies, info = await connection.send([*commands, *optional, ("INFO", "server")])
+    # Other errors of the optional commands, such as NOAUTH, concern the whole connection.
+    replies[len(commands) :] = [
+        reply for reply in replies[len(commands) :] if not str(reply).startswith((NOT_ALLOWED, "ERR"))
+    ]
     # Check the kind of server only if INFO worked: a user that only loads Lua functions may be denied INFO.
     if isinstance(info, bytes) and b"_version:" in info:
         require_kind(settings.label, info_fields([info]), settings)
