@@ -3,6 +3,8 @@
 The candidates are found by their fields, so a new one fails here until it has been placed.
 """
 
+import inspect
+import re
 from functools import cache
 from typing import get_args, get_type_hints
 
@@ -18,6 +20,9 @@ from flowfabric.engine.operations.registry import OPERATIONS
 from flowfabric.server.permissions import OPERATION_ROLES, Role
 from flowfabric.server.request import SUBMITTER_READS
 from flowfabric.server.routes.commands import operations
+from flowfabric.stores.postgres import PostgresStore
+from flowfabric.stores.valkey import ValkeyStore
+from flowfabric.stores.valkey.library import library
 from flowfabric.task.leases import writes
 
 COMMANDS = {kind for kind in (*RULES, *OPERATIONS) if kind.__module__.startswith("flowfabric.")}
@@ -182,6 +187,35 @@ def test_a_submission_from_a_handler_names_its_submitter():
 def test_a_submission_in_a_transaction_locks_no_other_run():
     keys = {"a key may be taken over only if its earlier run is unchanged": "ReserveIdempotencyKeyArgs"}
     assert_complete(submitting(COMMANDS), transactions._SUBMITTING, CHILDREN | TEMPLATES | CHECKS | keys)
+
+
+def test_a_store_call_may_be_sent_twice():
+    """A store resends every call but a commit after an idle reset; see 'Resent calls' in store-design.md."""
+    calls = {
+        name
+        for store in (PostgresStore, ValkeyStore)
+        for name, _ in inspect.getmembers(store, inspect.iscoroutinefunction)
+        if not name.startswith("_")
+    }
+    writing_functions = re.findall(
+        r"^register\('(\w+)', \w+, \{(?!'no-writes')", library().source, re.MULTILINE
+    )
+    assert_complete(
+        calls | set(writing_functions),
+        (),
+        {
+            "it reads": """
+                attest count_index has_newer_format index_scopes list_keys list_owned list_owned_many load
+                load_data load_with_latest now read_entries read_events read_frames read_index
+                read_operator_log read_snapshot record_sizes skipped_events trimmed_events wait_for_change""",
+            "only the engine resends it": "commit commit_when_full",
+            "it replaces the reader's own reservation": "take take_and_reserve",
+            "it compares what it replaces": "forget_events rewrite_entries rewrite_events trim_events",
+            "it skips what is done": """
+                close last_event leap log move_events move_rows move_state open retire_state""",
+            "it sets a fixed value": "confirm set_clock_offset set_layout",
+        },
+    )
 
 
 def test_a_forgotten_entry_and_a_needless_exemption_are_noticed():

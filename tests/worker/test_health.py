@@ -4,56 +4,18 @@ import asyncio
 import socket
 import threading
 import time
-from contextlib import asynccontextmanager
 
-import httpx
 import pytest
 
 from flowfabric import Depends, FlowFabric, SyncTask, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
 from tests.support import postgres, valkey
 from tests.support.polling import until
-from tests.support.ports import free_port
+from tests.worker.probes import LEASE_S, probed
 from tests.worker.silence import Gate, SilentStore
 from tests.worker.stage import PATIENCE_S, in_started_thread
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime, pytest.mark.slow]
-
-LEASE_S = 3
-
-
-class Probes:
-    def __init__(self):
-        self.address = f"127.0.0.1:{free_port()}"
-        self.client = httpx.Client(base_url=f"http://{self.address}", trust_env=False)
-
-    def statuses(self):
-        return self.client.get("/healthz").status_code, self.client.get("/readyz").status_code
-
-    async def become(self, *wanted):
-        await until(lambda: self.statuses() == wanted)
-
-    async def stay_healthy(self):
-        """Probe for two leases, and return the last statuses."""
-        ends_at = time.monotonic() + 2 * LEASE_S
-        while time.monotonic() < ends_at:
-            assert self.statuses()[0] == 200
-            await asyncio.sleep(0.05)
-        return self.statuses()
-
-
-@asynccontextmanager
-async def probed(ff, **options):
-    probes = Probes()
-    with probes.client:
-        async with (
-            ff,
-            ff.worker(
-                health_listen=probes.address, lease_ttl_ms=LEASE_S * 1_000, release="1", **options
-            ) as worker,
-        ):
-            await probes.become(200, 200)
-            yield probes, worker
 
 
 @pytest.mark.parametrize("store", ["sqlite", "postgres", "valkey"])

@@ -10,6 +10,7 @@ While one batch is being committed the next one fills, so under load commits get
 - A command whose records are locked by an open transaction waits outside the batches (see ``parked``).
 - If a store error may have been caused by one command's data, each command is retried alone. Any other store
   error fails the whole batch, and callers learn the outcome by retrying with the same request id.
+- A commit whose idle connection turns out to be reset is sent once more (see ``resends``).
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from flowfabric.engine.deferred_locks import EarlierRequests
 from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import outbox
 from flowfabric.engine.parked import ParkedCommands, mark_blocked
+from flowfabric.engine.resends import InDoubt, send_commit
 from flowfabric.engine.sizes import BATCH_MAX, batch_size
 from flowfabric.stores.base import Conflict, Held
 
@@ -285,11 +287,20 @@ class Batcher:
     async def _fail(
         self, shard: int, batch: list[Request], error: Exception, backlog: list[outbox.Entry] | None
     ) -> None:
-        """Answer a batch with a store's error, or run each request alone if one may have caused it."""
-        if isinstance(error, errors.StoreUnreachable):
+        """Answer a batch with a store's error, or run each request alone if one may have caused it.
+
+        After a commit that is ``InDoubt``, the requests look for the results of its first try.
+        """
+        if isinstance(error, errors.StoreUnreachable | InDoubt):
             # Clear the cache, because after a failover the new server may lack the latest commits.
             self._cache.clear()
         batch = [request for request in batch if request.waiter is not None]
+        if isinstance(error, InDoubt):
+            for request in batch:
+                if request.work.changed:
+                    request.doubt = error.reset
+            await self._run_in_shard(shard, batch, backlog)
+            return
         for request in batch:
             if len(batch) > 1 and _may_be_caused_by_data(error):
                 await self._run_in_shard(shard, [request], backlog)
@@ -413,7 +424,7 @@ class Batcher:
         while commit := build_commit([request.work for request in batch], working_set):
             commit.takes, began = self._planner.takes(), time.perf_counter()
             try:
-                self._cache.keep(commit, await self._store.commit(commit))
+                self._cache.keep(commit, await send_commit(self._store, commit))
             except Conflict as conflict:
                 changed = conflict.keys
                 if isinstance(conflict, Held):

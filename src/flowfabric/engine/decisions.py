@@ -46,6 +46,8 @@ class Request:
 
     Attributes:
         answer: the command's outcome, or the exception that refused it.
+        doubt: the error of a commit that may have applied the command. The command then writes nothing more,
+            and fails with this error unless its rule finds the work done.
         held: the conflict with an open transaction that the latest try met, until the request is parked.
         blocked_at: when an open transaction first blocked the request or its batch, on the monotonic clock.
         reads: the keys that the command is certain to read.
@@ -62,6 +64,7 @@ class Request:
         "blocked_at",
         "command",
         "conflicts",
+        "doubt",
         "envelope",
         "held",
         "order_key",
@@ -90,6 +93,7 @@ class Request:
         self.prefetch: Collection[Key] = (*self.reads, key_of_writes(command)) if has_numbers else self.reads
         self.order_key = f"lock_request/{command.lock}" if type(command) is RequestLockArgs else None
         self.conflicts = 0
+        self.doubt: errors.StoreError | None = None
         self.held: Held | None = None
         self.blocked_at: float | None = None
         self.answer: Any = None
@@ -204,6 +208,9 @@ def run_rule(request: Request, working_set: WorkingSet, *, trusts_era: bool = Tr
     except Exception as refusal:  # noqa: BLE001 - a faulty rule must not fail the other commands of the batch
         work.discard()
         request.answer = refusal
+    if request.doubt is not None and (work.changed or isinstance(request.answer, Exception)):
+        work.discard()
+        request.answer = request.doubt
     if work.relies_on_era and not work.changed:  # Only a commit would confirm the era.
         return run_rule(request, working_set, trusts_era=False)
     if type(request.command) in SUBMITTING:

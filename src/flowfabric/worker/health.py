@@ -1,7 +1,8 @@
 """A worker's health probes: ``/healthz`` for restarting it, and ``/readyz`` for counting on it.
 
 Threads answer them, so that a blocked event loop gets an answer too. A restart does not mend an outage, so a
-worker that cannot claim is unhealthy only while the store answers its other commands.
+worker that cannot claim is unhealthy only while the store answers its other commands. A restart may bring a
+new password, so a worker whose logins are refused is unhealthy too.
 """
 
 from __future__ import annotations
@@ -12,13 +13,17 @@ from contextlib import contextmanager
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.engine.engine import Engine
 from flowfabric.observability.listener import listening
+from flowfabric.stores.connection_faults import is_refused_login
 from flowfabric.worker.claims import STUCK
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
     from wsgiref.types import StartResponse, WSGIEnvironment
 
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.stores.base import Commit
     from flowfabric.worker.claims import ClaimState
 
 TICK_S_MAX: Final = 0.25
@@ -33,6 +38,7 @@ class Health:
     """The health of one worker.
 
     Args:
+        engine: the worker's engine.
         claims: the state of the worker's claim loop.
         lease_s: the length of a lease. The shorter times are at most a quarter of it, so that an outage is
             recognised before a hanging claim counts against the worker.
@@ -43,12 +49,14 @@ class Health:
 
     def __init__(
         self,
+        engine: AnyEngine,
         claims: ClaimState,
         lease_s: float,
         write: Callable[[], Awaitable[object]],
         obstacle: Callable[[], str | None],
     ) -> None:
         self._claims, self._write, self._find_obstacle = claims, write, obstacle
+        self._commit_listeners = engine.commit_listeners if isinstance(engine, Engine) else []
         self._lease_s = lease_s
         self._tick_s = min(TICK_S_MAX, lease_s / 20)
         self._answer_s = min(ANSWER_S_MAX, lease_s / 4)
@@ -57,6 +65,8 @@ class Health:
         self._can_write = False
         self._failed_at = float("-inf")
         """When a test of the store last failed."""
+        self._refused_since: float | None = None
+        """Since when every test of the store has met a refused login and no commit has succeeded, or None."""
 
     @contextmanager
     def served_at(self, address: str) -> Iterator[None]:
@@ -70,9 +80,11 @@ class Health:
                 asyncio.create_task(watch(), name="flowfabric health")
                 for watch in (self._watch_loop, self._watch_store)
             ]
+            self._commit_listeners.append(self._note_commit)
             try:
                 yield
             finally:
+                self._commit_listeners.remove(self._note_commit)
                 for task in watches:
                     task.cancel()
 
@@ -81,6 +93,8 @@ class Health:
         now = time.monotonic()
         if now - self._ticked_at >= self._lease_s:
             return "the event loop is blocked"
+        if (refused_since := self._refused_since) is not None and now - refused_since >= self._lease_s:
+            return "the store refuses the worker's logins"
         for since, reason in (
             (self._claims.asked_at, "a claim hangs although the store answers"),
             (self._claims.stuck_since, STUCK),
@@ -118,11 +132,17 @@ class Health:
             try:
                 async with asyncio.timeout(self._answer_s):
                     await self._write()
-            except Exception:  # noqa: BLE001 - the probes report it, and claims and renewals log it
+            except Exception as error:  # noqa: BLE001 - the probes report it, and claims and renewals log it
                 self._can_write, self._failed_at = False, time.monotonic()
+                is_refused = is_refused_login(error)
+                self._refused_since = (self._refused_since or self._failed_at) if is_refused else None
             else:
-                self._can_write = True
+                self._can_write, self._refused_since = True, None
             await asyncio.sleep(self._answer_s if self._can_write else self._answer_s / 5)
+
+    def _note_commit(self, _commit: Commit) -> None:
+        """Keep the worker healthy while its runs make progress on other servers of a cluster."""
+        self._refused_since = None
 
     def _answer(self, environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
         probe = {"/healthz": self.why_unhealthy, "/readyz": self.why_unready}.get(environ["PATH_INFO"])

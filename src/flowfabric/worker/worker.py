@@ -371,7 +371,8 @@ class Worker:
                 from flowfabric.worker.health import Health  # noqa: PLC0415 - imports an HTTP server
 
                 lease_s = self.options.lease_ttl_ms / 1_000
-                health = Health(self._claims, lease_s, self._registration.test_store, self._claim_obstacle)
+                write = self._registration.test_store
+                health = Health(self._engine, self._claims, lease_s, write, self._claim_obstacle)
                 probes.enter_context(health.served_at(self.options.health_listen))
             self._probes = probes
         return self._probes

@@ -3,6 +3,10 @@
 Only LISTEN uses session state, on a dedicated connection. An external pooler can therefore run each
 transaction on a different server connection. With ``pooler`` set, no named prepared statements are used and
 no planner settings are sent on connect.
+
+- While the pool has working connections, a refused login fails no call: the call waits for one of them.
+- If an idle connection turns out to be reset, the other idle ones are dropped too, but only once a login has
+  succeeded. After a change of password they could not be replaced.
 """
 
 from __future__ import annotations
@@ -18,9 +22,17 @@ import asyncpg
 import msgspec
 
 from flowfabric import errors
+from flowfabric.stores.connection_faults import (
+    SHARING_S,
+    is_idle_reset,
+    is_refused_login,
+    mark_idle_reset,
+    mark_refused_login,
+    warn_of_refused_login,
+)
 from flowfabric.stores.postgres.demand import KEPT, WAITED_S_MAX, Demand
 from flowfabric.stores.postgres.dialer import PoolerFound, connect
-from flowfabric.stores.postgres.errors import DRIVER_ERRORS, store_error
+from flowfabric.stores.postgres.errors import DRIVER_ERRORS, is_reset, store_error
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -32,7 +44,7 @@ IDLE_S_MAX: Final = 300
 """The idle time after which a connection is discarded, since the network may have silently dropped it."""
 LOGIN_PAUSE_FACTOR: Final = 10
 LOGIN_PAUSE_S_MAX: Final = 2.0
-"""The maximum pause after a failed login before the next login is tried.
+"""The maximum pause after a failed login before the next login is tried, if no connection is open.
 
 TLS and SCRAM authentication block the event loop, so frequent logins are costly. Up to this maximum, the
 pause is ``LOGIN_PAUSE_FACTOR`` times the duration of the failed login.
@@ -57,6 +69,10 @@ class Connections:
         self.settings = settings
         """The connection settings. If ``pooler`` is unset, it is detected on the first connection."""
         self._idle: list[tuple[float, Any]] = []
+        self._reused: set[Any] = set()
+        """The connections that have been idle."""
+        self._suspects: list[Any] = []
+        """The connections that were idle when another one turned out to be reset."""
         self._size = 0
         """The number of connections in the pool, including connections still being opened."""
         self._returned = asyncio.Event()
@@ -65,9 +81,11 @@ class Connections:
         self._login_error: BaseException | None = None
         """The error of the last failed login.
 
-        It is re-raised without reconnecting until ``_login_retry_at``.
+        If the pool is empty, it is re-raised without reconnecting until ``_login_retry_at``.
         """
         self._login_retry_at = 0.0
+        self._sharing_until = 0.0
+        """Until when a pool that has connections opens no more, or 0 if its last login has succeeded."""
         self._demand = Demand(time.monotonic())
 
     async def open(self) -> None:
@@ -77,7 +95,7 @@ class Connections:
             StoreError: the server is unreachable or rejects the connection.
         """
         self._permits = asyncio.Semaphore(self.settings.connections_max)
-        self._returned, self._login_error = asyncio.Event(), None
+        self._returned, self._login_error, self._sharing_until = asyncio.Event(), None, 0.0
         async with self.use():
             pass
 
@@ -116,6 +134,7 @@ class Connections:
     async def _acquired(self, permits: asyncio.Semaphore) -> AsyncIterator[Any]:
         connection = await self._acquire()
         reusable, acquired_at = False, time.monotonic()
+        was_idle = connection in self._reused
         try:
             yield connection
             reusable = True
@@ -124,15 +143,32 @@ class Connections:
             # new primary, but the open connections are still to the old server, so drop the idle connections.
             self._drop_idle()
             raise
-        except asyncpg.PostgresError:
-            reusable = True
+        except DRIVER_ERRORS as error:
+            if was_idle and is_reset(error):
+                self._suspects += [idle for _, idle in self._idle]
+                self._idle = []
+                raise mark_idle_reset(store_error(error, self.settings.label)) from error
+            reusable = isinstance(error, asyncpg.PostgresError)
             raise
         finally:
             self._release(connection, acquired_at, keep=reusable and permits is self._permits)
             self._returned.set()
 
     async def fetch(self, sql: str, *values: Any) -> list[Any]:
-        """Run one statement in its own transaction and return its rows."""
+        """Run one statement in its own transaction and return its rows.
+
+        If its idle connection turns out to be reset, the statement is sent once more. So running it twice
+        must do no harm.
+        """
+        try:
+            return await self.fetch_once(sql, *values)
+        except errors.StoreUnreachable as error:
+            if not is_idle_reset(error):
+                raise
+        return await self.fetch_once(sql, *values)
+
+    async def fetch_once(self, sql: str, *values: Any) -> list[Any]:
+        """Run one statement in its own transaction and return its rows. It is never resent."""
         async with self.use() as connection:
             rows: list[Any] = await connection.fetch(sql, *values)
         return rows
@@ -146,6 +182,9 @@ class Connections:
 
     async def _acquire(self) -> Any:
         """Return an idle connection, one that is released soon, or a new one."""
+        if self._sharing_until:
+            # Let waiting callers go first. The pool cannot grow, so a caller in a loop would starve them.
+            await asyncio.sleep(0)
         connection = self._pop_idle() or await self._wait_briefly()
         if connection is not None:
             return connection
@@ -153,10 +192,12 @@ class Connections:
         async with asyncio.timeout(self.settings.timeout_ms / 1_000):
             while True:
                 self._returned.clear()
-                connection = self._pop_idle() or await self._connect_if_allowed()
+                connection = self._pop_idle() or await self._connect_if_allowed() or await self._pop_suspect()
                 if connection is not None:
                     return connection
-                await self._returned.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._sharing_until - time.monotonic()):
+                        await self._returned.wait()
 
     async def _wait_briefly(self) -> Any:
         """Return a connection that another caller releases, or None if the pool should grow instead.
@@ -167,7 +208,7 @@ class Connections:
         is_scarce = self._demand.note_wait(since, since)
         with suppress(TimeoutError):
             async with asyncio.timeout(WAITED_S_MAX):
-                while connection is None and self._size >= KEPT and not is_scarce:
+                while connection is None and self._size - len(self._suspects) >= KEPT and not is_scarce:
                     self._returned.clear()
                     await self._returned.wait()
                     now = time.monotonic()
@@ -178,30 +219,50 @@ class Connections:
     async def _connect_if_allowed(self) -> Any:
         """Open a new connection, or return None if the caller should wait for a connection that is in use.
 
-        None is returned only if the pool has other connections, and either the server has too many
-        connections or a login has failed recently.
+        None is returned only if the pool has other connections, and the server has refused a login recently.
         """
         began = time.monotonic()
+        if self._size and began < self._sharing_until:
+            return None
         if self._login_error is not None and began < self._login_retry_at:
-            if self._size:
-                return None
             raise copy.copy(self._login_error)
+        if self._sharing_until:
+            self._sharing_until = began + SHARING_S  # The other callers wait for the result of this login.
         self._size += 1
         try:
             connection = await self._connect()
-        except BaseException as error:
+        except BaseException as cause:
             self._size -= 1
-            if isinstance(error, (errors.StoreError, asyncpg.InvalidAuthorizationSpecificationError)):
-                now = time.monotonic()
-                self._login_retry_at = now + min(LOGIN_PAUSE_FACTOR * (now - began), LOGIN_PAUSE_S_MAX)
-                is_translated = isinstance(error, errors.StoreError)
-                self._login_error = error if is_translated else store_error(error, self.settings.label)
-            if self._size and isinstance(error, asyncpg.TooManyConnectionsError):
-                return None
             self._returned.set()
-            raise
+            if not isinstance(cause, errors.StoreError | asyncpg.PostgresError):
+                self._sharing_until = 0.0
+                raise
+            error = self._note_refusal(cause, began)
+            if self._size:
+                return None
+            if error is cause:
+                raise
+            raise error from cause
+        if self._sharing_until:
+            self._login_error, self._sharing_until = None, 0.0
+            self._returned.set()
         self._demand.used_s[connection] = 0.0
+        self._drop_suspects()
         return connection
+
+    def _note_refusal(self, cause: Exception, began: float) -> errors.StoreError:
+        """Pause the logins after the server has refused one, and return the translated error."""
+        now = time.monotonic()
+        error = cause if isinstance(cause, errors.StoreError) else store_error(cause, self.settings.label)
+        mark_refused_login(error)
+        self._sharing_until = now + SHARING_S
+        # A server that is starting or full may accept the very next login.
+        if error is cause or is_refused_login(error):
+            self._login_error = error
+            self._login_retry_at = now + min(LOGIN_PAUSE_FACTOR * (now - began), LOGIN_PAUSE_S_MAX)
+        if self._demand.used_s and not error.retryable:
+            warn_of_refused_login(error)
+        return error
 
     async def _connect(self) -> Any:
         try:
@@ -225,6 +286,20 @@ class Connections:
             self._drop(connection)
         return None
 
+    async def _pop_suspect(self) -> Any:
+        """Return a suspected connection that still works, or None. Those that fail the test are dropped."""
+        while self._suspects:
+            connection, works = self._suspects.pop(), False
+            try:
+                with suppress(*DRIVER_ERRORS):
+                    works = bool(await connection.execute("SELECT 1"))
+                    return connection
+            finally:
+                if not works:
+                    self._drop(connection)
+                    self._returned.set()
+        return None
+
     def _release(self, connection: Any, acquired_at: float, *, keep: bool) -> None:
         now, used_s = time.monotonic(), self._demand.used_s
         used_s[connection] += now - acquired_at
@@ -232,6 +307,7 @@ class Connections:
         # not be mistaken for the next statement's.
         if keep and not connection.is_closed() and not connection.is_in_transaction():
             self._idle.append((now, connection))
+            self._reused.add(connection)
         else:
             self._drop(connection)
         # The oldest connection is used first, so that the use of the others shows whether they are needed.
@@ -245,10 +321,16 @@ class Connections:
         idle, self._idle = self._idle, []
         for _, connection in idle:
             self._drop(connection)
+        self._drop_suspects()
+
+    def _drop_suspects(self) -> None:
+        while self._suspects:
+            self._drop(self._suspects.pop())
 
     def _drop(self, connection: Any) -> None:
         self._size -= 1
         del self._demand.used_s[connection]
+        self._reused.discard(connection)
         task = asyncio.create_task(_close(connection), name="flowfabric close connection")
         self._dropping.add(task)
         task.add_done_callback(self._dropping.discard)

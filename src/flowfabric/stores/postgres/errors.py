@@ -24,6 +24,19 @@ RETRYABLE_STATES: Final = ("40001", "40P01")
 DRIVER_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """The exceptions that asyncpg calls can raise. ``OSError`` includes ``TimeoutError``."""
 
+_RESETS: Final = (
+    ConnectionError,
+    ssl.SSLError,
+    asyncpg.PostgresConnectionError,
+    asyncpg.AdminShutdownError,
+    asyncpg.CrashShutdownError,
+    asyncpg.IdleSessionTimeoutError,
+    # The driver has read the server's farewell, but has not yet seen the connection close.
+    asyncpg.InternalClientError,
+)
+"""The exceptions of a statement whose connection was ended by the server, a proxy or the network."""
+_POOLER_TIMEOUTS: Final = ("query_timeout", "query_wait_timeout")
+
 _SQLSTATE_ERRORS: Final[tuple[tuple[tuple[str, ...], type[errors.StoreError], str], ...]] = (
     (
         ("25006",),
@@ -138,6 +151,13 @@ The SQLSTATE of these failures does not identify their cause.
 def is_retryable(error: BaseException) -> bool:
     """Return whether the error is a serialisation failure or a deadlock, which is safe to retry."""
     return getattr(error, "sqlstate", None) in RETRYABLE_STATES
+
+
+def is_reset(error: BaseException) -> bool:
+    """Return whether a statement's connection was ended, and not because the statement took too long."""
+    if not isinstance(error, _RESETS) or any(timeout in str(error) for timeout in _POOLER_TIMEOUTS):
+        return False
+    return error.__cause__ is None or is_reset(error.__cause__)
 
 
 def is_wrong_password(error: BaseException) -> bool:

@@ -388,6 +388,9 @@ class PostgresStore(PackedLog):
         return await self._fetch(sql, values)
 
     async def _fetch(self, sql: str, values: list[Any]) -> list[Any]:
+        if sql is self._statements.write_commit:
+            # Only the engine resends a commit, because a conflict may then be with the first try.
+            return await self._connections.fetch_once(sql, *values)
         return await (self._merged_reads or self._connections).fetch(sql, *values)
 
     @property

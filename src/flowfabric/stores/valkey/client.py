@@ -1,8 +1,8 @@
 """The Valkey client, which routes each command to the server that owns its slot.
 
-A command whose reply was lost is never resent. A command is resent only if the server reports that it was not
-executed: because another server owns the slot, the slot is migrating or unassigned, or the Lua function is
-missing. In the last case, the Lua library is loaded first.
+A command is resent here only if the server reports that it was not executed: because another server owns the
+slot, the slot is migrating or unassigned, or the Lua function is missing. In the last case, the Lua library
+is loaded first. ``Server.send`` also resends commands whose reused connection turns out to be reset.
 """
 
 from __future__ import annotations
@@ -123,6 +123,7 @@ class Client:
         arguments: Sequence[str | bytes | int],
         *then: Command,
         optional: Sequence[Command] = (),
+        resend: bool = True,
     ) -> list[Any]:
         """Call a Lua library function, pipeline further commands after it, and return all replies.
 
@@ -133,12 +134,13 @@ class Client:
             arguments: the function's other arguments.
             then: commands to send after the call.
             optional: commands to send last. If any of them fails, all their replies are omitted.
+            resend: whether to send the commands once more if a reused connection turns out to be reset.
 
         Raises:
             StoreError: the server rejected a required command or is unreachable.
         """
         call = ("FCALL", self.library.function(function), len(keys), *keys, *arguments)
-        replies = await self._send_with_library(slot, (call, *then, *optional), Use.WRITING)
+        replies = await self._send_with_library(slot, (call, *then, *optional), Use.WRITING, resend=resend)
         if any(isinstance(reply, ReplyError) for reply in replies):
             return checked(replies[: 1 + len(then)], self.settings.label)
         return replies
@@ -210,33 +212,37 @@ class Client:
             self._servers.outdated = self.settings.cluster
             raise
 
-    async def _send_with_library(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
+    async def _send_with_library(
+        self, slot: int, commands: Sequence[Command], use: Use, *, resend: bool = True
+    ) -> list[Any]:
         """Send commands, and resend them after loading the Lua library if a function is missing.
 
         Because all commands are resent, every command after the first must be read-only.
         """
-        replies = await self._send(slot, commands, use)
+        replies = await self._send(slot, commands, use, resend=resend)
         if any(map(_is_function_missing, replies)):
             self.reloads += 1
             await self.load_library()
-            replies = await self._send(slot, commands, use)
+            replies = await self._send(slot, commands, use, resend=resend)
         return replies
 
-    async def _send(self, slot: int, commands: Sequence[Command], use: Use) -> list[Any]:
+    async def _send(
+        self, slot: int, commands: Sequence[Command], use: Use, *, resend: bool = True
+    ) -> list[Any]:
         """Send commands to the server that owns the slot, following cluster redirects."""
         deadline = time.monotonic() + REDIRECT_TIMEOUT_S
         while True:
             self._require_open()
             server = await self._servers.owner(slot)
             try:
-                replies = await server.send(commands, use)
+                replies = await server.send(commands, use, resend=resend)
                 redirect = _find_redirect(replies)
                 if (
                     redirect is not None
                     and redirect[0] == "ASK"
                     and (target := self._redirect_target(server, redirect))
                 ):
-                    replies = await _send_asking(target, commands, replies)
+                    replies = await _send_asking(target, commands, replies, resend=resend)
                     redirect = _find_redirect(replies)
             except errors.StoreError:
                 self._servers.outdated = self.settings.cluster
@@ -267,7 +273,9 @@ class Client:
             )
 
 
-async def _send_asking(server: Server, commands: Sequence[Command], replies: list[Any]) -> list[Any]:
+async def _send_asking(
+    server: Server, commands: Sequence[Command], replies: list[Any], *, resend: bool
+) -> list[Any]:
     """Resend the commands that got ``ASK`` to the server that is importing their slot; return all replies.
 
     The other commands keep their replies, because that server reports a key as absent until it has moved.
@@ -280,7 +288,8 @@ async def _send_asking(server: Server, commands: Sequence[Command], replies: lis
             positions.append(position)
     asking: Command = ("ASKING",)
     prefixed = [part for position in positions for part in (asking, commands[position])]
-    resent = dict(zip(positions, (await server.send(prefixed, Use.WRITING))[1::2], strict=True))
+    answers = await server.send(prefixed, Use.WRITING, resend=resend)
+    resent = dict(zip(positions, answers[1::2], strict=True))
     return [resent.get(position, reply) for position, reply in enumerate(replies)]
 
 

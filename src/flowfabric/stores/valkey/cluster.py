@@ -13,6 +13,7 @@ import msgspec
 from hiredis import ReplyError
 
 from flowfabric import errors
+from flowfabric.stores.connection_faults import is_refused_login
 from flowfabric.stores.valkey.errors import connection_error, server_error
 from flowfabric.stores.valkey.sentinels import Sentinels
 from flowfabric.stores.valkey.server import Address, Server, shared
@@ -141,7 +142,8 @@ class Servers:
             if not done:
                 break
             for query in done:
-                error = query.exception() or error
+                # A refused login says more than a node that is down.
+                error = error if error and is_refused_login(error) else query.exception() or error
                 if query.exception() is None:
                     if queries[query].address not in self._suspected:
                         return query.result()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from hiredis import ReplyError
 
 from flowfabric import errors
+from flowfabric.stores.connection_faults import mark_refused_login
 from flowfabric.stores.keepalive import Keepalive
 from flowfabric.stores.valkey.connection import Connection
 from flowfabric.stores.valkey.errors import NOT_ALLOWED, checked
@@ -50,8 +51,10 @@ async def connect(
         ) from error
     try:
         await _handshake(connection, settings)
-    except BaseException:
+    except BaseException as error:
         connection.close()
+        if isinstance(error, errors.StoreError):
+            mark_refused_login(error)
         raise
     return connection
 

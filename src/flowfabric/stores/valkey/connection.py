@@ -1,8 +1,8 @@
 """A pipelined connection to one Valkey server. Replies arrive in the order in which commands were sent.
 
 Commands sent during one event loop iteration are combined into one write, unless they are large. Nothing is
-resent: when the connection breaks, all commands in flight fail, since the server may have executed any of
-them. The protocol is RESP2, which needs no negotiation. RESP3 is unnecessary, because subscriptions use a
+resent here: when the connection breaks, all commands in flight fail, since the server may have executed any
+of them. The protocol is RESP2, which needs no negotiation. RESP3 is unnecessary, because subscriptions use a
 separate connection.
 """
 
@@ -24,6 +24,10 @@ LARGE_BYTES: Final = 4_096
 
 The server can then start to execute large commands while the client builds its next call.
 """
+
+
+class PeerReset(ConnectionResetError):
+    """The server, a proxy or the network has ended the connection, and no timeout has."""
 
 
 class PendingReplies:
@@ -69,6 +73,11 @@ class Connection(asyncio.Protocol):
         self._received_at = 0.0
         self._retired = False
         self.closed = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no commands are in flight."""
+        return not self._waiting
 
     async def send(self, commands: Sequence[Command]) -> list[Any]:
         """Pipeline commands and return their replies. Error replies are returned, not raised.
@@ -143,7 +152,7 @@ class Connection(asyncio.Protocol):
             self.close()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._handle_close()
+        self._handle_close(ConnectionResetError if isinstance(error, TimeoutError) else PeerReset)
 
     def _handle_reply(self, reply: Any) -> None:
         if self._on_message is not None and isinstance(reply, list) and reply[0] == b"message":
@@ -163,7 +172,7 @@ class Connection(asyncio.Protocol):
             if self._retired and not self._waiting:
                 self.close()
 
-    def _handle_close(self) -> None:
+    def _handle_close(self, error_type: type[OSError] = ConnectionResetError) -> None:
         if self.closed:
             return
         self.closed = True
@@ -172,7 +181,7 @@ class Connection(asyncio.Protocol):
             self._timer = None
         for waiting in self._waiting:
             if not waiting.future.done():
-                waiting.future.set_exception(ConnectionResetError())
+                waiting.future.set_exception(error_type())
         self._waiting.clear()
         if self._on_lost is not None:
             self._on_lost()

@@ -130,8 +130,9 @@ def connection_error(error: BaseException, label: str) -> errors.StoreError:
             "whether the server requires a client certificate (provide it with ?cert_file= and "
             "?key_file=)."
         )
+    cause = ConnectionResetError if isinstance(error, ConnectionResetError) else type(error)
     return errors.StoreUnreachable(
-        f"{label} cannot be reached ({type(error).__name__}). Check the address, and that the server is "
+        f"{label} cannot be reached ({cause.__name__}). Check the address, and that the server is "
         "running and accepts more connections. It may have acted on the request, so repeat the request "
         "with the same request id."
     )

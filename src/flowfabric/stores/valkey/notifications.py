@@ -2,7 +2,7 @@
 
 The Lua function that applies a commit also publishes a notice. Notices are lost if the dedicated subscriber
 connection drops, so ``wait`` also compares the commit counter with the notices. A subscriber that
-repeatedly misses notices is replaced.
+repeatedly misses notices is replaced. While the server refuses its login, the counter is polled.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Final
 
+from flowfabric import errors
+from flowfabric.stores.connection_faults import SHARING_S, is_refused_login, warn_of_refused_login
 from flowfabric.stores.notifications import Notices
 from flowfabric.stores.valkey.errors import connection_error
 
@@ -46,7 +48,7 @@ class ChangeListener:
         self._home = home
         self._read_commits = commits
         self._missed = 0
-        self._woken_at = 0.0
+        self._woken_at = self._polling_until = 0.0
         self._listener: Connection | None = None
 
     async def open(self) -> None:
@@ -71,7 +73,7 @@ class ChangeListener:
     async def wait(self, timeout_ms: int) -> bool:
         """Wait for a possible commit by another process. Return False on timeout."""
         deadline = time.monotonic() + timeout_ms / 1_000
-        await self._listen()
+        await self._listen_again()
         await asyncio.sleep(max(0.0, self._woken_at + WAKE_MS_MIN / 1_000 - time.monotonic()))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
@@ -96,6 +98,19 @@ class ChangeListener:
         if self._missed >= MISSED_NOTICES_MAX:
             self._missed = 0
             self.close()
+
+    async def _listen_again(self) -> None:
+        """Replace a lost subscriber connection, unless the server refuses the login."""
+        if time.monotonic() < self._polling_until:
+            return
+        try:
+            await self._listen()
+        except errors.StoreUnusable as error:
+            if not is_refused_login(error):
+                raise
+            await self._read_commits()  # This fails too if no connection is left.
+            self._polling_until = time.monotonic() + SHARING_S
+            warn_of_refused_login(error)
 
     async def _listen(self) -> None:
         """Open the subscriber connection, unless it is already open."""

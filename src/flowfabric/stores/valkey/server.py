@@ -1,13 +1,26 @@
-"""The client's connections to a single Valkey server, which are opened on demand."""
+"""The client's connections to a single Valkey server, which are opened on demand.
+
+- While one connection works, a refused login of the other fails no call: the calls share the first.
+- If an idle connection turns out to be reset, the other is dropped too, but only once a login has succeeded.
+  After a change of password it could not be replaced.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from flowfabric import errors
+from flowfabric.stores.connection_faults import (
+    SHARING_S,
+    is_refused_login,
+    mark_idle_reset,
+    warn_of_refused_login,
+)
 from flowfabric.stores.valkey.connect import connect
+from flowfabric.stores.valkey.connection import PeerReset
 from flowfabric.stores.valkey.errors import checked, connection_error, denies_writes
 
 if TYPE_CHECKING:
@@ -43,6 +56,9 @@ class Server:
         self.settings = settings
         self._connections = {use: _LazyConnection(settings) for use in Use}
         self._listener: Connection | None = None
+        self._suspect: Connection | None = None
+        """The connection that was left when the other one turned out to be reset."""
+        self._sharing_until = 0.0
         self.has_failed = False
         """Whether the last command got no reply, or a reply showing that the server is now a replica."""
 
@@ -51,19 +67,32 @@ class Server:
         """The server's host and port."""
         return self.settings.host, self.settings.port
 
-    async def send(self, commands: Sequence[Command], use: Use = Use.READING) -> list[Any]:
+    async def send(
+        self, commands: Sequence[Command], use: Use = Use.READING, *, resend: bool = True
+    ) -> list[Any]:
         """Pipeline commands and return their replies. Error replies are returned, not raised.
+
+        If a reused connection turns out to be reset, the commands are sent once more, unless ``resend`` is
+        false. So executing them twice must do no harm.
 
         Raises:
             StoreUnreachable: the connection broke. The commands may or may not have been executed.
             StoreTimeout: the server did not reply in time.
         """
+        connection, is_reused = self._connections[use].current(), True
         try:
-            connection = await self._connections[use].connection()
+            if connection is None:
+                connection, is_reused = await self._connect_or_share(use)
             replies = await connection.send(commands)
-        except OSError as error:
+        except OSError as cause:
             self.has_failed = True
-            raise connection_error(error, self.settings.label) from error
+            error = connection_error(cause, self.settings.label)
+            if not (connection and is_reused and isinstance(cause, PeerReset)):
+                raise error from cause
+            self._suspect = self._other(use).current()
+            if not resend:
+                raise mark_idle_reset(error) from cause
+            return await self.send(commands, use, resend=False)
         except errors.StoreError:
             self.has_failed = True
             raise
@@ -73,6 +102,30 @@ class Server:
             # new primary, but only a new connection would reach that primary.
             self.close()
         return replies
+
+    async def _connect_or_share(self, use: Use) -> tuple[Connection, bool]:
+        """Return a new connection and False, or the other one and True if the server refuses logins."""
+        other = self._other(use)
+        if time.monotonic() < self._sharing_until and (connection := other.current()):
+            return connection, True
+        try:
+            connection = await self._connections[use].connect()
+        except (errors.StoreError, ConnectionResetError) as error:
+            # A server with too many clients hangs up during the login.
+            is_refused = is_refused_login(error) or isinstance(error, ConnectionResetError)
+            if not is_refused or (connection := other.current()) is None:
+                raise
+            self._sharing_until = time.monotonic() + SHARING_S
+            if isinstance(error, errors.StoreError):
+                warn_of_refused_login(error)
+            return connection, True
+        suspect, self._suspect = self._suspect, None
+        if suspect is not None and suspect.is_idle:
+            suspect.close()
+        return connection, False
+
+    def _other(self, use: Use) -> _LazyConnection:
+        return self._connections[Use.WRITING if use is Use.READING else Use.READING]
 
     async def listen(
         self, channel: str, on_message: Callable[[bytes], None], on_lost: Callable[[], None]
@@ -113,16 +166,17 @@ class _LazyConnection:
         self._connecting: asyncio.Task[Connection] | None = None
         self._connection: Connection | None = None
 
-    async def connection(self) -> Connection:
-        """Return the open connection, connecting first if needed.
+    def current(self) -> Connection | None:
+        """Return the open connection, or None."""
+        return None if self._connection is None or self._connection.closed else self._connection
+
+    async def connect(self) -> Connection:
+        """Open the connection. Concurrent callers share one login.
 
         Raises:
             OSError: the server is unreachable.
             StoreError: the server rejects the connection.
         """
-        connection = self._connection
-        if connection is not None and not connection.closed:
-            return connection
         if self._connecting is None:
             self._connecting = asyncio.create_task(connect(self._settings), name="flowfabric connect")
             self._connecting.add_done_callback(self._connected)

@@ -8,7 +8,7 @@ Invariants:
 - A call declares all its keys, except that ``take`` and ``load_with_latest`` read the records that index rows
   name. They do so only in a store with one shard that is not on a cluster.
 - Related reads of one shard are pipelined on one connection, where they execute in the order sent.
-- A command is never resent after its reply was lost. The caller retries with the same request id.
+- Only the engine resends a commit whose reply was lost, because a conflict may then be with the first try.
 """
 
 from __future__ import annotations
@@ -467,7 +467,7 @@ class ValkeyStore(PackedLog):
         wait = wait_commands(self.settings)
         try:
             [done, *answer], *replies = await self._client.invoke(
-                shard.slot, function, keys, arguments, *wait, optional=reads
+                shard.slot, function, keys, arguments, *wait, optional=reads, resend=False
             )
         except errors.StoreFull as error:
             if commit.has_new_work and str(error.__cause__).startswith(OUT_OF_MEMORY):
