@@ -208,3 +208,20 @@ def test_a_new_exception_is_called_new(shell, deploy):
 def test_an_undecoded_input_is_labelled(shell, deploy):
     deploy("range(32)", "32")
     assert "Input: <not decoded: " in shell.run("debug", "billing:ff", "--from", str(RELEASED))[1]
+
+
+@pytest.mark.server
+def test_a_role_that_is_read_only_by_default_can_debug_and_read_but_not_write(shell, deploy, tmp_path):
+    schema = postgres.schema_of(tmp_path)
+    shell.url = postgres.server().url(schema=schema, durability="D1")
+    run = asyncio.run(fail(deploy()))
+    postgres.server().run(
+        f"CREATE ROLE {schema} LOGIN IN ROLE pg_read_all_data;"
+        f"ALTER ROLE {schema} SET default_transaction_read_only = on"
+    )
+    shell.url = shell.url.replace("//postgres@", f"//{schema}@")
+    deploy()
+    assert shell.json("debug", "billing:ff", "--key", "order-7")["ending"] == "failed_step"
+    for words in (["check", "billing:ff"], ["show", run, "--all"], ["list"]):
+        shell.out(*words)
+    assert (shell.run("replay", run)[0], "read only by default" in shell.err) == (3, True)

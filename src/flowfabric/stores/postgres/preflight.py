@@ -38,13 +38,16 @@ _SETTINGS: Final = (
 )
 
 
-async def attest(connections: Connections, required_level: str | None) -> Durability:
+async def attest(
+    connections: Connections, required_level: str | None, *, needs_writes: bool = True
+) -> Durability:
     """Read the server's settings and return the durability level that they provide.
 
     Args:
         connections: the connection pool.
         required_level: the minimum level. None means the level of PostgreSQL's default configuration: D2,
             or D1 on macOS.
+        needs_writes: whether to refuse a role or database whose transactions are read-only by default.
 
     Raises:
         StoreUnusable: the server is too old, has an unsupported encoding or isolation level, or provides
@@ -59,7 +62,7 @@ async def attest(connections: Connections, required_level: str | None) -> Durabi
     (row,) = await connections.fetch(
         f"SELECT {columns}, current_setting('server_version_num')::integer AS number, version() AS build"
     )
-    _require_supported(row, label)
+    _require_supported(row, label, needs_writes=needs_writes)
     level = _level_of(row)
     if level == "D2" and "apple-darwin" in row["build"] and row["wal_sync_method"] != "fsync_writethrough":
         level = "D1"
@@ -99,13 +102,13 @@ def warn_of_risks(settings: Settings) -> None:
             )
 
 
-def _require_supported(row: Any, label: str) -> None:
+def _require_supported(row: Any, label: str, *, needs_writes: bool) -> None:
     if row["number"] < VERSION_MIN * 10_000:
         raise errors.StoreUnusable(
             f"{label} runs PostgreSQL {row['server_version']}; {VERSION_MIN} or newer is needed. "
             "Upgrade the server."
         )
-    if row["transaction_read_only"] == "on":
+    if needs_writes and row["transaction_read_only"] == "on":
         raise errors.StoreReadOnly(
             f"{label} accepts no writes, because its transactions are read only by default. Change that "
             "default. If a hosted service has set it, free disk space first."

@@ -166,7 +166,8 @@ class PostgresStore(PackedLog):
     async def _open(self) -> Durability:
         warn_of_risks(self.settings)
         await self._connections.open()
-        durability = await attest(self._connections, self._required_level)
+        # Only a command that reads opens a store without its upgrade, and it may have a read-only role.
+        durability = await attest(self._connections, self._required_level, needs_writes=self._upgrade)
         self._format = STORE_FORMAT if self._upgrade else await readable_format(self._connections)
         if self._format == STORE_FORMAT:
             await migrate_schema(self._connections)
@@ -199,7 +200,7 @@ class PostgresStore(PackedLog):
             )
 
     async def attest(self) -> Durability:
-        return await attest(self._connections, LEVELS[0])
+        return await attest(self._connections, LEVELS[0], needs_writes=self._upgrade)
 
     async def has_newer_format(self) -> bool:
         table = f"{quoted(self.settings.schema)}.migration"
