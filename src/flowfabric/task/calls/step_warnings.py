@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any
 
-from flowfabric.codec.roundtrip import is_equal
+from flowfabric.codec.lost_types import first_change
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -18,8 +18,9 @@ log = logging.getLogger("flowfabric.worker")
 
 def warn_of_lost_type(step: str, function: Callable[..., Any], returned: Any, decoded: Any) -> None:
     """Warn if a step without a return type gives the handler another value than its function returned."""
-    if (change := _first_change(returned, decoded)) is None:
+    if (found := first_change(returned, decoded)) is None:
         return
+    change = f"a {found.part} of the class {found.before} reaches the handler as {found.after}"
     # A step's name may contain its item, so the function identifies the place, unless it only runs another.
     code = getattr(function, "__code__", None)
     is_runner = str(getattr(function, "__module__", "")).startswith("asyncio.")
@@ -58,23 +59,3 @@ def warn_of_ignored_options(method: str, remedy: str) -> None:
         f"{method} ignores the options of with_options, which apply only to steps",
         remedy,
     )
-
-
-def _first_change(returned: Any, decoded: Any) -> str | None:
-    """Describe the first part that decoding has changed, other than from a tuple to a list."""
-    pairs = [("value", returned, decoded)]
-    while pairs:
-        part, before, after = pairs.pop()
-        if is_equal(before, after):
-            continue
-        is_sequence = isinstance(before, (list, tuple)) and isinstance(after, list)
-        if is_sequence and len(before) == len(after):
-            pairs += [("value", *pair) for pair in zip(before, after, strict=True)][::-1]
-        elif isinstance(before, dict) and isinstance(after, dict):
-            for key, value in reversed(before.items()):
-                pairs.append(("value", value, after[key]) if key in after else ("key", key, ""))
-        else:
-            return (
-                f"a {part} of the class {type(before).__name__} reaches the handler as {type(after).__name__}"
-            )
-    return None
