@@ -47,6 +47,8 @@ class RollbackInfo(Value):
     """Whether the success is that of a round, and another round follows."""
     earlier_ends: Amount = 0
     """How often the journal was replayed after its ``on_end`` functions. It is their entries' ordinal."""
+    shielded_steps: tuple[str, ...] = ()
+    """The journal names of the shielded steps that were running, and whose end no worker has reported."""
 
 
 class RollbackCause(Value):

@@ -7,12 +7,20 @@ from typing import TYPE_CHECKING, Final
 from flowfabric.contracts.explaining import WaitingReason
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.explain.facts import Facts, Reason, ending, listing
+from flowfabric.core.journal.left_steps import LEFT_STEPS_MAX
 from flowfabric.core.rules.replays import replay_cap
 from flowfabric.core.rules.shared.mailbox import unread_names
 from flowfabric.core.state import public_state
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from flowfabric.core.journal.left_steps import LeftStep
     from flowfabric.core.records import Execution
+
+LEFT_STEPS_ADVICE: Final = (
+    "Unless an earlier compensation covers a step's effect, check it and undo it by hand."
+)
 
 _REASONS: Final = {
     "attempt_timeout": "the attempt took longer than its timeout",
@@ -50,6 +58,23 @@ def outcome_words(state: str) -> str:
     return f"was {state}" if state in (PublicState.CANCELLED, PublicState.SKIPPED) else state
 
 
+def left_steps_words(steps: Sequence[LeftStep]) -> str:
+    """Return the sentences that name the shielded steps which a run has left."""
+    sentences = []
+    if names := [str(step) for step in steps if step.is_interrupted]:
+        subject = f"steps {listing(names)} were" if names[1:] else f"step {names[0]} was"
+        sentences.append(f"The shielded {subject} interrupted, and may have had an effect.")
+    if names := [str(step) for step in steps if not step.is_interrupted]:
+        noun = "steps" if names[1:] else "step"
+        sentences.append(
+            f"The run was stopped after the shielded {noun} {listing(names)}, before it registered a "
+            "compensation."
+        )
+    if len(steps) >= LEFT_STEPS_MAX:
+        sentences.append("There may be further such steps.")
+    return " ".join(sentences)
+
+
 def explain_ended(facts: Facts) -> Reason:
     """Explain how an execution has ended."""
     execution, cause, state = facts.execution, facts.cause, public_state(facts.execution)
@@ -69,6 +94,9 @@ def explain_ended(facts: Facts) -> Reason:
     )
     if unread := unread_names(facts.mailbox):
         sentence += f" It never read the signal{'s' * (len(unread) > 1)} {listing([*map(repr, unread)])}."
+    left_names = tuple(dict.fromkeys(step.own_name for step in facts.left_steps))
+    if left_names:
+        sentence, advice = f"{sentence} {left_steps_words(facts.left_steps)}", f"{LEFT_STEPS_ADVICE} {advice}"
     return Reason(
         WaitingReason.ENDED,
         sentence,
@@ -82,8 +110,9 @@ def explain_ended(facts: Facts) -> Reason:
             "ended_at": execution.completed_at,
             "replays_left": max(0, left),
             **({"unread_signals": unread} if unread else {}),
+            **({"steps_not_undone": left_names} if left_names else {}),
         },
-        () if cause is None else (cause.execution_kind,),
+        left_names if cause is None else (cause.execution_kind, *left_names),
     )
 
 

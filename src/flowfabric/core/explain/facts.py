@@ -10,6 +10,7 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.flows import EdgeSnapshot
 from flowfabric.contracts.quotas import QuotaPolicyLimits
 from flowfabric.core.instants import relative_words
+from flowfabric.core.journal.left_steps import LeftStep
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.records import (
     ChildGroup,
@@ -55,6 +56,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The execution's open waitpoints."""
     next_try: JournalRecord | None = None
     """The journal entry of a step's failed try, if the execution is waiting to retry that step."""
+    left_steps: tuple[LeftStep, ...] = ()
+    """The shielded steps that are not undone, if the execution has ended without success."""
     workers: tuple[WorkerRegistration, ...] = ()
     """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None

@@ -250,6 +250,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """The number of signals that the journal's waits have received, once a compensation has run."""
     needs_rerun: bool = False
     """Whether the handler is re-run even without a registered compensation, because it may reach one."""
+    shielded_steps: tuple[str, ...] = ()
+    """The shielded steps that were running, until they are recorded or their worker reports its stop."""
 
 
 class PastAttempt(Record):

@@ -191,9 +191,12 @@ def _count_compensation(work: Work, execution: Execution, entry: JournalRecord) 
 def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) -> None:
     """Make the changes that are committed together with a step's new entry."""
     if execution.has_shielded and (lease := execution.lease) and step.name in lease.shielded_steps:
-        names, edited = list(lease.shielded_steps), work.edit(execution)
-        names.remove(step.name)
-        edited.lease = edited.lease and replace(edited.lease, shielded_steps=tuple(names))
+        edited = work.edit(execution)
+        edited.lease = edited.lease and replace(
+            edited.lease, shielded_steps=_without(lease.shielded_steps, step.name)
+        )
+        if (pending := edited.rollback) is not None and step.name in pending.shielded_steps:
+            edited.rollback = replace(pending, shielded_steps=_without(pending.shielded_steps, step.name))
     if step.compensation is CompensationState.DONE and (rollback := execution.rollback) is not None:
         work.edit(execution).rollback = replace(
             rollback,
@@ -207,6 +210,11 @@ def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) 
         _withdraw_question(work, execution, step.withdrawn_question)
     if step.changed_call is not None or step.drifted_calls or step.doubtful_compensation:
         report_calls(work, execution, step)
+
+
+def _without(names: tuple[str, ...], name: str) -> tuple[str, ...]:
+    index = names.index(name)
+    return names[:index] + names[index + 1 :]
 
 
 def _end_waits(work: Work, execution: Execution, args: RecordStepArgs) -> None:

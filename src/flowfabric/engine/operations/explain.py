@@ -5,6 +5,8 @@ The number of reads does not depend on the size of the store.
 
 from __future__ import annotations
 
+import itertools
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -18,7 +20,8 @@ from flowfabric.core.explain import explain, named_executions
 from flowfabric.core.explain.facts import Facts
 from flowfabric.core.indexes import eligible_scope, index_rows, index_scope
 from flowfabric.core.journal.journal_formats import registered_formats
-from flowfabric.core.journal.roles import SUFFIXES, Role
+from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps
+from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
 from flowfabric.core.records import (
     ChildGroup,
     CompensatingChildren,
@@ -32,6 +35,7 @@ from flowfabric.core.records import (
     Waitpoint,
     WorkerRegistration,
     flow_identity,
+    journal_identity,
     kind_identity,
     lane_identity,
 )
@@ -48,6 +52,8 @@ from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.engine.shares import add_shares
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from flowfabric.core.work import Envelope
     from flowfabric.engine.context import Context
 
@@ -59,6 +65,8 @@ CHAIN_MAX: Final = 20
 """The maximum length of the chain of skipped executions that is followed to find the original failure."""
 ENTRIES_MAX: Final = 256
 """The number of recent journal entries that are searched for a step that is waiting to be retried."""
+LISTS_PER_LOAD: Final = 32
+"""The number of a journal's lists of left steps that are loaded at once, in search of the latest."""
 SCOPES_MAX: Final = 64
 """The maximum number of a lane's queues that are read to count the executions ahead in line."""
 
@@ -112,6 +120,7 @@ async def explain_execution(
         else None,
         quota=await _quota_of_key(engine, execution),
         next_try=await _next_try(engine, execution, suspension),
+        left_steps=await _left_steps(engine, execution),
         lock=await load_one(store, Lock, execution.lock_id) if uses_lock else None,
         deadlock=await find_deadlock(store, execution) if uses_lock else (),
         lost_wait=await lost_wait(store, execution),
@@ -165,6 +174,30 @@ async def _next_try(
         [member for member in members(rows) if member.endswith(SUFFIXES[Role.TRY])],
     )
     return next((entry for entry in tries if entry.failed_try and entry.wake_at in instants), None)
+
+
+async def _left_steps(engine: Context, execution: Execution) -> tuple[LeftStep, ...]:
+    """Return the shielded steps that an execution has left by ending without success."""
+    if not execution.has_shielded or execution.outcome in (TerminalOutcome.NONE, TerminalOutcome.SUCCESS):
+        return ()
+
+    async def load(keys: Iterable[JournalKey]) -> Sequence[JournalRecord]:
+        journal = execution.execution_id, execution.journal_generation
+        return await load_all(engine.store, JournalRecord, [journal_identity(*journal, *key) for key in keys])
+
+    latest = None
+    for first in itertools.count(step=LISTS_PER_LOAD):
+        lists = await load((LEFT_STEPS_NAME, first + offset) for offset in range(LISTS_PER_LOAD))
+        latest = max(lists, key=attrgetter("ordinal"), default=latest)
+        if len(lists) < LISTS_PER_LOAD:
+            break
+    if latest is None:
+        return ()
+    steps = decode_left_steps(latest.value)
+    # A worker of an earlier release may have repeated an interrupted step, and does not correct the list.
+    entries = await load((step.name, step.ordinal) for step in steps if step.is_interrupted)
+    repeated = {(entry.name, entry.ordinal) for entry in entries if entry.recorded_at > latest.recorded_at}
+    return tuple(step for step in steps if (step.name, step.ordinal) not in repeated)
 
 
 async def _cause(engine: Context, execution: Execution) -> Execution | None:

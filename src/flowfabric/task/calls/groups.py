@@ -360,8 +360,12 @@ class Group:
         has_grace = len(self._failures) > self._tolerated and not self._fails_fast
         until = time.monotonic() + (GRACE_S if has_grace else 0.0)
 
-        def is_at_work(member: Member) -> bool:
-            return bool(member.recording) or (time.monotonic() < until and run.has_busy_steps(within=member))
+        def is_at_work(index: int) -> bool:
+            member, shielded = self._members[index], self._journal.shielded
+            # A thread is in no call on its way from a shielded step, past any notes, to the registration.
+            is_on_way = shielded is not None and shielded.is_open_in_thread(f"{self._path}/{index} > ")
+            is_busy = (is_on_way and index in self._running) or run.has_busy_steps(within=member)
+            return bool(member.recording) or (time.monotonic() < until and is_busy)
 
         async with self._journal.call((self._path + GROUP_STOP_SUFFIX, 0), is_optional=True) as call:
             assert call.log is not None
@@ -369,9 +373,9 @@ class Group:
                 call.moment = LAST
                 call.log.gate.stop_looking(call)
             if call.listed is None or call.listed.flags & Flag.HINT:
-                for member in [self._members[index] for index in self._running]:
+                for index in list(self._running):
                     # This loop polls, because steps may also run in threads.
-                    while is_at_work(member):  # noqa: ASYNC110
+                    while is_at_work(index):  # noqa: ASYNC110
                         await asyncio.sleep(POLL_S)
 
     async def _stop_the_rest(self) -> None:

@@ -5,7 +5,10 @@ Outside steps, a write is journalled, so re-runs skip it. Inside a step, it happ
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import encode_value
@@ -13,26 +16,31 @@ from flowfabric.contracts.ids import Tags, plain_text
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TAGS_MAX
 from flowfabric.contracts.notes import WriteNotesArgs
 from flowfabric.contracts.tags import WriteTagsArgs
+from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.core.payloads.merge_patch import patch_document
-from flowfabric.reruns.branches import is_inside_step
+from flowfabric.reruns.branches import is_inside_step, recording
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Iterable
 
+    from flowfabric.task.journal.journal import JournalCall
     from flowfabric.task.runtime import Runtime
+
+Execute = Callable[[Any], Awaitable[Any]]
+"""A function that executes a command under the lease."""
 
 
 async def write_notes(runtime: Runtime, notes: dict[str, Any]) -> None:
     """Update the run's notes."""
     patch, _ = encode_value(notes)
 
-    async def write(fields: dict[str, Any]) -> None:
+    async def write(fields: dict[str, Any], execute: Execute) -> None:
         async with runtime.notes.writing:
-            await runtime.leased.execute(WriteNotesArgs(**fields, notes=patch))
+            await execute(WriteNotesArgs(**fields, notes=patch))
             runtime.notes.document = patch_document(runtime.notes.document, patch)
 
     await write_once(runtime, _key_for(runtime, "note", notes, notes), Role.NOTES, "note", write)
@@ -51,9 +59,9 @@ async def write_tags(runtime: Runtime, given: Mapping[str, str]) -> None:
                 rule_is="condition",
             )
 
-    async def write(fields: dict[str, Any]) -> None:
+    async def write(fields: dict[str, Any], execute: Execute) -> None:
         async with runtime.notes.writing:
-            await runtime.leased.execute(WriteTagsArgs(**fields, tags=tags))
+            await execute(WriteTagsArgs(**fields, tags=tags))
             runtime.tags.update(tags)
 
     if tags:
@@ -81,7 +89,7 @@ async def write_once(
     journal_key: JournalKey | None,
     role: Role,
     method: str,
-    write: Callable[[dict[str, Any]], Awaitable[None]],
+    write: Callable[[dict[str, Any], Execute], Awaitable[None]],
 ) -> None:
     """Call ``write`` with the fields of the lease and the journal key, unless the journal has that key."""
     journal = runtime.journal
@@ -93,10 +101,42 @@ async def write_once(
         if journal_key is not None and (entry := journal.find(journal_key, role)) is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
             return
+        shielded = None if journal_key is None or role is Role.REPLY else journal.shielded
+        expected = 0 if shielded is None else shielded.expected_after_note(call.branch)
         if replay := journal.compensations.replaying():
-            await journal.pass_over(replay)
+            await journal.pass_over(replay, at_once=expected > 0)
+            if shielded is not None and expected:
+                shielded.pass_note(call.branch, expected)
             return
-        await runtime.begin()
+        if shielded is None or not expected:
+            await runtime.begin()
+        elif await _begin_before_registration(runtime, call):
+            shielded.pass_note(call.branch, expected)
         name, ordinal = journal_key or (None, 0)
         entry_fields = {"journal_name": name, "journal_ordinal": ordinal}
-        await write({**journal.work, **entry_fields, "follows_state": journal.has_read_state})
+        with recording() if expected else nullcontext():
+            await write(
+                {**journal.work, **entry_fields, "follows_state": journal.has_read_state},
+                partial(runtime.leased.execute, is_finished_work=expected > 0),
+            )
+        call.precedes_registration = expected > 0
+
+
+async def _begin_before_registration(runtime: Runtime, call: JournalCall) -> bool:
+    """Begin a note or a tag after a shielded step, and return whether any other call would have been stopped.
+
+    It is admitted wherever the registration is. Only a cancelled run leaves both to its rollback.
+    """
+    journal, lease = runtime.journal, runtime.leased.lease
+    if call.branch.path in journal.compensations.after_finished_step and not call.task.cancelling():
+        return True
+    try:
+        await runtime.begin()
+    except asyncio.CancelledError:
+        was_cancelled = call.listed is not None and call.listed.flags & Flag.CANCELLED
+        if call.is_cancel_requested or was_cancelled or lease.is_interrupted or lease.is_rehearsal:
+            raise
+        with recording():  # The branch's group has ended without it.
+            await journal.save(call.log)
+        return True
+    return False

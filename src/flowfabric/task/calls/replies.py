@@ -9,7 +9,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.replies import REQUEST_CATEGORY, WriteReplyArgs
 from flowfabric.core.journal.roles import Role
 from flowfabric.reruns.branches import is_inside_step
-from flowfabric.task.calls.notes import write_once
+from flowfabric.task.calls.notes import Execute, write_once
 from flowfabric.task.journal.signals import ReceivedSignal
 from flowfabric.util.arguments import refusal
 
@@ -32,10 +32,10 @@ async def answer(runtime: Runtime, request: ReceivedSignal, value: Any, *, is_de
     # Another branch may change the value while this call waits for its turn.
     plain = (b"", None) if journal_key in journal.recorded else encode_message(value)
 
-    async def write(fields: dict[str, Any]) -> None:
+    async def write(fields: dict[str, Any], execute: Execute) -> None:
         data, encoding = await runtime.leased.encode(*plain)
         require_size(data, RESULT_BYTES_MAX, "the reason" if is_declined else "the reply")
-        await runtime.leased.execute(
+        await execute(
             WriteReplyArgs(
                 **fields,
                 signal_id=request.signal_id,

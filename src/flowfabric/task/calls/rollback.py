@@ -8,6 +8,7 @@ Under changed code, a branch passes over a new note or usage report while a call
 recorded after the entry that led to the note. If the last such call is not reached even so, nothing shows
 that the run ever got past the note, and the unstored compensations found since are dropped.
 A round that has not begun passes over all of them, up to its first step or wait.
+Any code passes over the notes and tags between a shielded step and its registration.
 A handler that has just returned needs no re-run, because it has reached all its ``on_end`` functions.
 
 The re-run may reach a compensation that is not stored: the handler stopped between a step and its
@@ -23,6 +24,7 @@ import dataclasses
 import functools
 import inspect
 import logging
+import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
@@ -157,6 +159,10 @@ async def _run_compensations(
     runtime.matcher.require_compensations(unreached if compensations.unstored else missing)
     if compensations.unstored and not unreached:
         await store_registrations(runtime, journal.root_log)
+    if journal.shielded is not None and not claim.has_fixed_result:
+        journal.shielded.end_run(stopped_at=math.inf)
+        await journal.shielded.save()
+        journal.shielded.warn()
     signals = {
         one.signal_id for entry in journal.recorded.values() if not entry.timed_out for one in entry.signals
     }

@@ -84,6 +84,9 @@ async def run_step(
     # Leaving this block waits for the step's place in the event order, and then delivers the result or
     # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
+        if options.shield and not is_compensation:
+            call.shield()
+
         # Look up
         entry = journal.find(journal_key, role)
         basis = 0 if may_vary or role is not Role.STEP else runtime.basis_in(call.branch)
@@ -127,6 +130,7 @@ async def run_step(
             if journal.leased.lease.has_run_ended and role is Role.STEP and runtime.next_round is None:
                 warn_of_late_success(tries.describe())
             raise
+        call.precedes_registration = options.shield and not is_compensation
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)
         if returns is Any and role is Role.STEP and type(value) not in _SCALARS:

@@ -125,6 +125,7 @@ class Tries:
         """Call the function until it succeeds, or raise the error of the last try."""
         journal, outer = self._journal, self._call.log
         assert outer is not None
+        shielded = journal.shielded if self._options.shield and journal.claim.rollback is None else None
         try_once = self._try_once if journal.tracing is None else self._try_in_span
         while True:
             if self._next_at is not None:
@@ -132,10 +133,11 @@ class Tries:
                 await self._runtime.begin()
             if self._options.deadline_ms is not None:
                 await self._check_deadline(self._options.deadline_ms, function)
-            if self._options.shield and journal.claim.rollback is None:
+            if shielded is not None:
                 self._try.shielded_task = self._call.task
                 await journal.leased.shield(self._try, journal.run)
                 journal.require_unstopped(self._call.branch)
+                shielded.begin_try(self._journal_key)
             gate = Gate(journal.run, self._call.task)
             try:
                 value = await try_once(function, gate)
@@ -144,6 +146,10 @@ class Tries:
             except BaseException as error:
                 self._try.has_ended = True
                 journal.leased.unshield(self._journal_key)
+                if shielded is not None:
+                    is_overdue = self._has_timed_out or self._is_past_deadline
+                    has_raised = isinstance(error, Exception) and not is_overdue
+                    shielded.fail_try(self._journal_key, is_interrupted=not has_raised)
                 journal.leased.note_try(self._call.branch.path)
                 inner = journal.logs.pop(gate, None)
                 self.has_made_calls |= inner is not None

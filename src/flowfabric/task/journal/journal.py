@@ -24,10 +24,11 @@ from flowfabric import errors
 from flowfabric.contracts.ids import plain_text
 from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME
 from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
 from flowfabric.reruns.awaits import Join
-from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name
+from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, recording
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.lifetimes.unwinding import note_interrupt
@@ -41,12 +42,13 @@ from flowfabric.task.journal.failures import Cleanup, Failure, ReturnedFailures,
 from flowfabric.task.journal.fatal_errors import fatal_errors_of, rebuilt, store_fatal_errors
 from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
+from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
@@ -74,6 +76,7 @@ class Journal(Entries):
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
         returned_failures: the failures that integrations have passed on, if there are any.
+        shielded: the shielded steps, if this run has reached one or an earlier run may have left one.
         version: the handler's version, if it has one.
         is_strict: whether a broken contract holds the run back.
         holds_misfits: whether code that does not fit the journal does so.
@@ -84,6 +87,7 @@ class Journal(Entries):
 
     has_read_run_state = False
     returned_failures: ReturnedFailures | None = None
+    shielded: ShieldedSteps | None = None
 
     def __init__(
         self,
@@ -105,6 +109,8 @@ class Journal(Entries):
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
         self.compensations = Compensations(entries, claim)
+        if (LEFT_STEPS_NAME, 0) in self.recorded:
+            self.shielded = ShieldedSteps(self)
         self.logs: dict[Gate, GateLog] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
@@ -335,9 +341,7 @@ class Journal(Entries):
         if not call.is_optional:
             self.compensations.is_caught_up = True
             if self.compensations.before_new_call is not None:
-                await self.compensations.before_new_call()
-                if call.is_cancel_requested:
-                    raise asyncio.CancelledError
+                await self._register_first(call, self.compensations.before_new_call)
         await self.save(log)
         if self.run.awaiting_others or self.run.has_lent:
             await self.run.keep_slot()
@@ -346,19 +350,28 @@ class Journal(Entries):
             await shields.until_ended()
         self.require_unstopped(branch)
         self.leased.lease.require_call()
+        if self.shielded is not None and not call.is_optional:
+            self.shielded.go_on(branch, call.follows)
 
-    async def pass_over(self, replay: Member) -> None:
+    @staticmethod
+    async def _register_first(call: JournalCall, register: Callable[[], Awaitable[None]]) -> None:
+        await register()
+        if call.is_cancel_requested:
+            raise asyncio.CancelledError
+
+    async def pass_over(self, replay: Member, *, at_once: bool = False) -> None:
         """Replace ``begin`` in a rollback's re-run, for a new call that a deployment may add anywhere.
 
-        It returns only if the re-run must get further, and the caller then leaves the call's effect out.
+        It returns ``at_once``, or if the re-run must get further. The caller then leaves the effect out.
         """
         call = current_call.get()
         assert isinstance(call, JournalCall)
         self.require_unstopped(call.branch)
         if call.log is not None:
             await call.log.gate.begin(call.gated, is_wait=False)
-        self.compensations.passable[passed := Join()] = call.branch.path, call.position
-        await park(replay, passed)
+        if not at_once:
+            self.compensations.passable[passed := Join()] = call.branch.path, call.position
+            await park(replay, passed)
 
     def require_unstopped(self, branch: Branch) -> None:
         """Raise if the lease is gone or the branch was stopped, for example because it lost a race."""
@@ -375,6 +388,8 @@ class Journal(Entries):
                 self.leased.lease.require_write()
             if log is not None and not (log.is_saved or self.leased.lease.is_rehearsal):
                 await log.save()
+            if self.shielded is not None:
+                await self.shielded.save_changes()
             if self.leased.lease.phase is not Phase.RELEASING:
                 return
 
@@ -468,6 +483,23 @@ class Journal(Entries):
                 with suppress(Interrupt):  # The store may have ended the attempt already.
                     await self.checks.end_attempt(Ending(log.gate, path, reasons, (), lease.interrupted_at))
 
+    def end_shielded_steps(self, error: BaseException | None) -> None:
+        """Hand the shielded steps to the lease, which stores those that the ended handler has left."""
+        lease = self.leased.lease
+        if self.shielded is None or self.claim.rollback is not None:
+            return
+        if error is None and not lease.is_interrupted:
+            return
+        if lease.phase in (Phase.SUSPENDED, Phase.HELD_BACK) or lease.stop_reason is Stop.CRASH:
+            return
+        # A handler that returns, or raises an exception of its own, was not stopped on its way.
+        stopped_at = 0 if error is None else lease.interrupted_at
+        if error is not None and not stopped_at:
+            name, failure = self.origin_of(error)
+            stopped_at = ((failure and failure.tick) or next_tick()) if name else 0
+        self.shielded.end_run(stopped_at)
+        lease.left_steps, lease.has_registered = self.shielded, bool(self.compensations.registered)
+
     async def _store_cause(self, error: BaseException) -> None:
         """Store the attempt's last events, unless the failed step's name identifies the call."""
         (name, failure), log = self.origin_of(error), self.root_log
@@ -511,6 +543,9 @@ class JournalCall(Call):
         failure: the call's failure, if a retry would execute the call again.
         may_spend: whether an enclosing ``task.reserve`` block pays for the call, unlike for a note.
         position: the value of ``Compensations.position`` when the call was made.
+        follows: the shielded steps that were open when the call was made.
+        shielded_at: the value of ``next_tick`` when the call was made, if it is a shielded step.
+        precedes_registration: whether this run has recorded the call, a shielded step or a note after one.
     """
 
     branch: Branch
@@ -524,6 +559,9 @@ class JournalCall(Call):
     """The call's arguments as ``next_key`` was given them, if the call may fail."""
     function: partial[Any] | None = None
     """A step's function with its arguments, if the step has no result yet."""
+    follows: Sequence[OpenStep] = ()
+    shielded_at = 0
+    precedes_registration = False
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -538,6 +576,13 @@ class JournalCall(Call):
         self.may_spend = not is_optional
         self.position = journal.compensations.position
         journal.compensations.is_past_opening |= not is_optional
+        if journal.shielded is not None:
+            self.follows = journal.shielded.open_before(self.branch, is_optional=is_optional)
+
+    def shield(self) -> None:
+        """Mark the call as a shielded step."""
+        self._journal.shielded = self._journal.shielded or ShieldedSteps(self._journal)
+        self.shielded_at = next_tick()
 
     @property
     def gated(self) -> JournalCall:
@@ -592,7 +637,7 @@ class JournalCall(Call):
             if error is not None and not self._note_error(error):
                 return
             if log is not None and is_gated:
-                await log.gate.deliver(self)
+                await (self._deliver_in_group(log) if self.precedes_registration else log.gate.deliver(self))
         finally:
             if isinstance(self.error, asyncio.CancelledError) and not self.is_cancel_requested:
                 self.branch.note_cancelled_call()
@@ -629,9 +674,27 @@ class JournalCall(Call):
             return False
         return self._journal.checks.is_misfit(*self.new, self.log.gate)
 
+    async def _deliver_in_group(self, log: GateLog) -> None:
+        """Keep a group that has ended from cancelling the branch, so that it reaches its registration."""
+        with recording():
+            await log.gate.deliver(self)
+
+    def _tell_shielded(self, shielded: ShieldedSteps, error: BaseException | None) -> None:
+        compensations = self._journal.compensations
+        if self._journal_key in compensations.found or self._journal_key in compensations.unstored:
+            shielded.register(self.branch)
+        elif error is not None and not isinstance(error, Exception):
+            shielded.stop(self.follows)
+        elif not self.is_optional:
+            shielded.go_on(self.branch, self.follows)
+        if self.shielded_at and self._journal_key is not None:
+            shielded.end_step(self._journal_key, self.branch, self.shielded_at, error)
+
     def _move_position(self) -> None:
-        """Tell a rollback, a corrected input's compensations and a debugger where the caller continues."""
+        """Tell a rollback, shielded steps, inherited compensations and a debugger where the caller is."""
         journal = self._journal
+        if journal.shielded is not None:
+            self._tell_shielded(journal.shielded, self.error)
         if journal.leased.lease.observer is not None:
             journal.leased.lease.observer.leave(self)
         if journal.compensations.inherited_work and not self.is_optional:
@@ -652,6 +715,8 @@ class JournalCall(Call):
         if isinstance(error, Interrupt) and self.is_journalled and self.may_spend:
             self.branch.note_interrupted_call()
         if isinstance(error, (Interrupt, GeneratorExit)):
+            if self._journal.shielded is not None:
+                self._tell_shielded(self._journal.shielded, error)
             return False
         self.error = error
         if self._stored_at is not None and not self.is_cancelled:

@@ -304,6 +304,9 @@ class Waits:
         # No event may be delivered between the following writes and the command that releases the lease.
         for gate_log in list(self._journal.logs.values()):
             await gate_log.save()
+        if (shielded := self._journal.shielded) is not None:
+            shielded.interrupt_tries()
+            await shielded.save_changes()
         instants += await self._record_timers()
         for timeout in timeouts:
             instants.append(await timeout.record(self._run.loop.time()))

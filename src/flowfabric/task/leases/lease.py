@@ -132,6 +132,16 @@ class Observer(Protocol):
         """Take note of the handler's result or exception, while its dependencies are still open."""
 
 
+class LeftSteps(Protocol):
+    """The shielded steps that a handler has left without a compensation."""
+
+    async def save(self, *, is_over: bool) -> None:
+        """Store their list in the journal."""
+
+    def warn(self) -> None:
+        """Warn of them, if there are any."""
+
+
 class Lease:
     """A lease that this worker has claimed, and the state of the handler that runs under it.
 
@@ -171,6 +181,8 @@ class Lease:
         logs: the log records that are not stored yet, or None before the first one.
         steps: the monotonic start time of each running try of a step, oldest first.
         shields: the running shielded steps, or None before the first one.
+        left_steps: the shielded steps of a handler that has ended without completing the run, if it has any.
+        has_registered: whether that handler has a compensation, so that a rollback re-runs it.
         observer: the debugger that follows the handler, if any.
     """
 
@@ -188,6 +200,8 @@ class Lease:
     _lapsed_s = 0.0
     logs: LogBuffer | None = None
     shields: Shields | None = None
+    left_steps: LeftSteps | None = None
+    has_registered = False
     observer: Observer | None = None
     _reported_steps: tuple[Try, ...] = ()
 

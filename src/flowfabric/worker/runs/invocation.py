@@ -241,7 +241,11 @@ class Invocation:
             if observer is not None:
                 await observer.end(None, error)
             self._warn_of_skipped_clause(run, error)
-            await self._end_steps(runtime, error)
+            try:
+                await self._end_steps(runtime, error)
+            finally:
+                if runtime.has("journal"):
+                    runtime.journal.end_shielded_steps(error)
             raise
         finally:
             if not is_new:
@@ -327,6 +331,8 @@ class Invocation:
 
     async def _end_journal(self, runtime: Runtime, value: Any) -> None:
         """Finish the journal of a handler that has returned, and run its ``on_end`` functions."""
+        if runtime.journal.shielded is not None:
+            runtime.journal.end_shielded_steps(None)
         has_on_end = bool(runtime.journal.compensations.on_end)
         await runtime.journal.end_run(stores_order=self._worker.reruns_at_end or has_on_end)
         self._unreached_steps = printable(runtime.matcher.unreached_steps())

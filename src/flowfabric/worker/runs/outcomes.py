@@ -178,10 +178,18 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
                 f"{execution_id} has completed without reading the signals that it accepted: {unread}",
                 "If they matter, send them to another run",
             )
-        elif type(outcome) is Failed and isinstance(result, TerminalFailed):
-            log.error("%s has failed and will not be retried", execution_id, exc_info=outcome.error)
         elif type(outcome) is Failed:
-            log.info("%s has failed and will be retried", execution_id, exc_info=outcome.error)
+            _log_failure(lease, outcome, is_final=isinstance(result, TerminalFailed))
+
+
+def _log_failure(lease: Lease, failed: Failed, *, is_final: bool) -> None:
+    claim = lease.claim
+    if not is_final:
+        log.info("%s has failed and will be retried", claim.execution_id, exc_info=failed.error)
+        return
+    log.error("%s has failed and will not be retried", claim.execution_id, exc_info=failed.error)
+    if lease.left_steps is not None and not lease.has_registered:  # Otherwise the rollback warns.
+        lease.left_steps.warn()
 
 
 async def _repeat_timeout(leased: LeasedEngine, command: Command[Any], result: Any) -> Any:

@@ -21,6 +21,7 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.observability.logs import bind
+from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
@@ -250,6 +251,10 @@ class Runner:
             slot.leave()
 
         try:
+            if lease.left_steps is not None:
+                # The list only serves a warning, and the report meets the same error.
+                with suppress(errors.FlowFabricError, HeldBackInterrupt):
+                    await lease.left_steps.save(is_over=True)
             await report(leased, outcome, self._worker.release)
         finally:
             # The next suspect may kill the process, so it waits until this outcome is stored.

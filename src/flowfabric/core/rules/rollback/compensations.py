@@ -99,7 +99,8 @@ def roll_back_first(
     if not (execution.compensations or needs_rerun or has_compensating_children(work, execution)):
         return False
     rollback = defer_end(work, execution, outcome, reason, category)
-    execution.rollback = replace(rollback, needs_rerun=needs_rerun)
+    running = execution.lease.shielded_steps if is_shielded and execution.lease is not None else ()
+    execution.rollback = replace(rollback, needs_rerun=needs_rerun, shielded_steps=running)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
     is_lost = not by_holder and has_lost_lease(work, execution)
     if by_holder or is_lost or execution.lease is None or not (execution.compensations or is_shielded):
@@ -141,7 +142,12 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
     check_lease(work, execution, args.fence)
     if not is_stopping(execution):
         return RollbackNotPending()
-    make_claimable(work, work.edit(execution), is_lost=has_lost_lease(work, execution))
+    execution = work.edit(execution)
+    assert execution.rollback is not None
+    execution.rollback = replace(
+        execution.rollback, shielded_steps=()
+    )  # The worker has listed the left ones.
+    make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 
 
