@@ -18,3 +18,4 @@ def test_an_order_is_shipped_now_and_closed_later(tmp_path):
 
         sim.advance(timedelta(days=14))
         assert client.get("/orders/1").json["status"] == "closed"
+        assert sim.warnings == []

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import threading
 import time
 from types import SimpleNamespace
 
@@ -109,7 +110,7 @@ async def test_a_step_that_blocks_the_event_loop(ff, caplog, monkeypatch):
     def block_until_reported():
         end = time.monotonic() + 30
         while "blocks the event loop" not in caplog.text and time.monotonic() < end:
-            time.sleep(0.05)
+            threading.Event().wait(0.05)  # in frames of a library
 
     @ff.handler
     async def report(task: Task):
@@ -119,6 +120,8 @@ async def test_a_step_that_blocks_the_event_loop(ff, caplog, monkeypatch):
         await (await ff.submit(report)).result(60)
     assert "the step 'render' of the handler 'report'" in caplog.text
     assert "asyncio.to_thread" in caplog.text
+    [told] = [record.getMessage() for record in caplog.records if "[loop_blocked]" in record.getMessage()]
+    assert told.startswith(f"block_until_reported ({__file__}:")
 
 
 @pytest.mark.subprocess

@@ -240,6 +240,10 @@ def test_a_run_commits_or_rolls_back_with_the_request():
     ff = FlowFabric(server().url(schema="flask", durability="D1"))
     app = create_app(ff, make_url(server().url()).set(drivername="postgresql+psycopg"))
 
+    @ff.handler
+    def work(row_id: int) -> str:
+        return "done"
+
     @app.post("/<ending>")
     def order(ending):
         db.session.add(row := FlaskRow())
@@ -251,13 +255,110 @@ def test_a_run_commits_or_rolls_back_with_the_request():
     try:
         with simulate(ff), app.app_context(), pytest.raises(UnusableConnection):
             order("commit")
+        with simulate(ff, url=server().url(durability="D1")) as sim:
+            assert ff.run(app.test_client().post("/commit").text).result() == "done"
+            assert sim.warnings == []
         assert app.test_client().post("/leave").status_code == 200
         committed = app.test_client().post("/commit").text
         assert [run.execution_id for run in ff.runs()] == [committed]
         with app.app_context():
-            assert FlaskRow.query.count() == 1
+            assert FlaskRow.query.count() == 2
     finally:
         ff.stop()
         with app.app_context():
             db.drop_all()
             db.engine.dispose()
+
+
+def read():
+    return db.session.get_one(FlaskRow, 1)
+
+
+def change(row=None):
+    (row or read()).id = 2
+    db.session.commit()
+
+
+def savepoint_that_is_undone():
+    savepoint = db.session.begin_nested()
+    db.session.add(FlaskRow())
+    db.session.flush()
+    savepoint.rollback()
+
+
+HELD, UNSAVED = "session_held", "session_unsaved"
+OWN_SESSIONS = {
+    "a read before a step": (lambda task: [read(), task.step("a", int), task.step("b", int)], [HELD]),
+    "a read before a branch": (lambda task: [read(), task.gather(lambda: task.step("a", int))], [HELD]),
+    "a read in a branch": (lambda task: task.gather(lambda: [read(), task.step("a", int)]), [HELD]),
+    "a row for a step": (lambda task: task.step("change", change, read()), [HELD, UNSAVED]),
+    "no commit": (lambda task: db.session.add(FlaskRow()), [UNSAVED]),
+    "only a flush": (lambda task: [db.session.add(FlaskRow()), db.session.flush()], [UNSAVED]),
+    "a deletion in a branch": (lambda task: task.gather(lambda: db.session.delete(read())), [UNSAVED]),
+    "steps alone": (lambda task: [task.step("change", change), task.sleep(60), task.step("a", int)], []),
+    "a read and close": (lambda task: [read(), db.session.close(), task.step("a", int)], []),
+    "a read and remove": (lambda task: [read(), db.session.remove(), task.step("a", int)], []),
+    "a commit": (lambda task: [change(), task.step("a", int)], []),
+    "a read after the last step": (lambda task: [task.step("a", int), read()], []),
+    "a read before a recorded step": (
+        lambda task: [task.resumed and read(), task.step("a", int), task.sleep(60)],
+        [],
+    ),
+    "an added row holds no connection": (
+        lambda task: [db.session.add(FlaskRow()), task.step("a", int), db.session.commit()],
+        [],
+    ),
+    "a rollback": (lambda task: [db.session.add(FlaskRow()), db.session.flush(), db.session.rollback()], []),
+    "a savepoint that is undone": (lambda task: savepoint_that_is_undone(), []),
+    "an equal value": (lambda task: [setattr(read(), "id", 1), db.session.flush()], []),
+    "an exception": (lambda task: [db.session.add(FlaskRow()), 1 / 0], []),
+    "a step that drops its changes": (lambda task: task.step("a", lambda: db.session.add(FlaskRow())), []),
+    "a step inside a step": (lambda task: task.step("a", lambda: read() and task.step("b", int)), []),
+}
+
+
+@pytest.fixture
+def _row(app):
+    with app.app_context():
+        db.session.add(FlaskRow())
+        db.session.commit()
+
+
+@pytest.mark.usefixtures("_row")
+@pytest.mark.parametrize("name", OWN_SESSIONS)
+def test_a_handlers_own_session_is_reported_if_it_is_held_or_unsaved(ff, name):
+    program, codes = OWN_SESSIONS[name]
+
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        program(task)
+
+    with simulate(ff, strict=False) as sim:
+        assert bool(ff.submit(work).wait().failure_reason) == (name == "an exception")
+        assert [one.code for one in sim.warnings] == codes
+
+
+@pytest.mark.usefixtures("_row")
+def test_so_is_that_of_an_async_handlers_dependency_and_its_step_that_blocks(ff, monkeypatch):
+    monkeypatch.setattr("flowfabric.task.calls.tries.COUNTED_S", -1)
+    monkeypatch.setattr("flowfabric.task.calls.blocking_steps.AT_ONCE_S", 0)
+
+    @ff.handler
+    async def work(task: Task, row=Depends(read)) -> None:
+        await task.step("change", change, row)
+
+    with simulate(ff) as sim:
+        ff.submit(work).result()
+        assert [one.code for one in sim.warnings] == [HELD, "step_blocks_loop", UNSAVED]
+
+
+def test_an_app_may_commit_when_its_context_is_torn_down(ff, app):
+    app.teardown_appcontext(lambda _: db.session.commit())
+
+    @ff.handler
+    def work() -> None:
+        db.session.add(FlaskRow())
+
+    with simulate(ff) as sim, app.app_context():
+        ff.submit(work).result()
+        assert (FlaskRow.query.count(), sim.warnings) == (1, [])

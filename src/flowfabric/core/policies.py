@@ -63,6 +63,13 @@ def may_retry(policy: RetryPolicy | None, category: str, retry_count: int) -> bo
     return not policy.retryable_categories or category in policy.retryable_categories
 
 
+def is_unlisted(policy: RetryPolicy | None, category: str, retry_count: int) -> bool:
+    """Return whether only the policy's list of categories keeps a failure from being retried."""
+    if policy is None or may_retry(policy, category, retry_count):
+        return False
+    return may_retry(replace(policy, retryable_categories=()), category, retry_count)
+
+
 def retry_delay_ms(backoff: Backoff, retry_count: int, random: float) -> int:
     """Return the delay before the next attempt.
 

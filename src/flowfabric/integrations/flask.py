@@ -9,6 +9,7 @@ from flask import Flask
 from flowfabric.handlers.dependencies import Depends, app_dependencies
 from flowfabric.sync import FlowFabric
 from flowfabric.util.flask_contexts import flask_app
+from flowfabric.util.flask_sessions import own_app_context, watch_sessions
 
 __all__ = ["init_app"]
 
@@ -32,11 +33,12 @@ def init_app(ff: FlowFabric, app: Flask) -> None:
         assert latest is not None
         token = flask_app.set(latest)
         try:
-            with latest.app_context():
+            with own_app_context(latest):
                 yield
         finally:
             flask_app.reset(token)
 
+    watch_sessions()
     if ff._flask_app is None:  # noqa: SLF001
         # It comes first, so that the other providers can use the context.
         first = app_dependencies([Depends(application_context)])

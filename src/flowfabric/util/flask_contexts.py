@@ -15,6 +15,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.util.flask_sessions import own_app_context, warn_of_held_connection
+
 if TYPE_CHECKING:
     from flask import Flask
 
@@ -24,13 +26,16 @@ flask_app: Final[ContextVar[Flask | None]] = ContextVar("flowfabric_flask_app", 
 """The Flask app of the current run."""
 
 
-def step_in_app_context(function: partial[Any], *, in_thread: bool) -> partial[Any]:
+def step_in_app_context(
+    function: partial[Any], describe: Callable[[], str], *, in_thread: bool
+) -> partial[Any]:
     """Wrap one try of a step so that it has a new application context.
 
     A thread opens and closes the context itself, because it may outlive a try that was cancelled.
     """
     if (app := flask_app.get()) is None:
         return function
+    warn_of_held_connection(app, describe)
     if function.func is asyncio.to_thread and function.args:
         inner = partial(function.args[0], *function.args[1:], **function.keywords)
         return partial(asyncio.to_thread, _call, app, inner)
@@ -42,7 +47,12 @@ def step_in_app_context(function: partial[Any], *, in_thread: bool) -> partial[A
 def branch_in_app_context(function: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap a sync handler's branch so that it has a new application context."""
     app = flask_app.get()
-    return function if app is None else partial(_call, app, function)
+    return function if app is None else partial(_call_branch, app, function)
+
+
+def _call_branch(app: Flask, function: Callable[[], Any]) -> Any:
+    with own_app_context(app):
+        return function()
 
 
 def _call(app: Flask, function: Callable[[], Any]) -> Any:

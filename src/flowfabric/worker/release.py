@@ -68,7 +68,7 @@ def source_digest_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
         registering.update(callers)
 
     imports = {name.partition(".")[0] for name in _django_modules()}
-    for source in own | {source for source in registering if not _is_installed(source.path)}:
+    for source in own | {source for source in registering if not is_installed(source.path)}:
         path = Path(source.path)
         text = _text_of([path], path.parent)
         parts.add(text.digest)
@@ -77,7 +77,7 @@ def source_digest_of(handlers: Mapping[str, Handler[..., Any]]) -> str:
     while imports := imports - seen:
         seen.add(name := imports.pop())
         for location in _locations_of(name):
-            if name in own_packages or not _is_installed(location):
+            if name in own_packages or not is_installed(location):
                 text = _package_at(Path(location))
                 parts.add(text.digest)
                 imports |= text.imports
@@ -111,7 +111,7 @@ def _locations_of(name: str) -> list[str]:
 
 
 @cache
-def _is_installed(location: str) -> bool:
+def is_installed(location: str) -> bool:
     """Return whether a file belongs to Python or to an installed library."""
     path = Path(location)
     return not {"site-packages", "dist-packages"}.isdisjoint(path.parts) or any(

@@ -14,19 +14,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 import threading
 import time
 import traceback
 from contextlib import suppress
+from itertools import pairwise, takewhile
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from flowfabric.task.calls.tries import step_on_stack
+from flowfabric.util.user_warnings import WarningLog, current_log, warn
+from flowfabric.util.warning_codes import Code
 from flowfabric.worker.heartbeat import renew
+from flowfabric.worker.release import is_installed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractAsyncContextManager
+    from types import FrameType
 
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.worker.heartbeat import Heartbeat
@@ -41,6 +48,9 @@ RENEWED_S_MAX: Final = 900.0
 """How long the watchdog keeps renewing the leases of a worker whose event loop is blocked."""
 FRAMES_SHOWN: Final = 6
 """The number of stack frames in the warning, innermost last."""
+_OWN_FOLDER: Final = f"{Path(__file__).parents[1]}{os.sep}"
+_LOOP_FILES: Final = (asyncio.events.__file__, asyncio.runners.__file__)
+"""The files of the frames that run a callback of the event loop: that of asyncio, or any other."""
 
 OpenEngine: TypeAlias = "Callable[[], AbstractAsyncContextManager[AnyEngine]]"
 
@@ -64,14 +74,14 @@ class Watchdog:
     def start(self) -> None:
         loop, thread_id = asyncio.get_running_loop(), threading.get_ident()
         watching = threading.Thread(
-            target=self._watch, args=(loop, thread_id), name="flowfabric watchdog", daemon=True
+            target=self._watch, args=(loop, thread_id, current_log()), name="flowfabric watchdog", daemon=True
         )
         watching.start()
 
     def stop(self) -> None:
         self._stopped.set()
 
-    def _watch(self, loop: asyncio.AbstractEventLoop, thread_id: int) -> None:
+    def _watch(self, loop: asyncio.AbstractEventLoop, thread_id: int, warnings: WarningLog) -> None:
         # Count failed checks instead of measuring elapsed time, so that a pause of the whole process is not
         # mistaken for a blocked event loop.
         beat_at, checks, answered = 0.0, 0, threading.Event()
@@ -88,14 +98,22 @@ class Watchdog:
             if answered.is_set():
                 asyncio.run(self._keep_leases(beat_at, logging.DEBUG))
                 continue
-            culprit = _describe_blocker(loop, thread_id, self._heartbeat)
+            frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - the only way to see another thread
+            stack = traceback.extract_stack(frame)
+            culprit = _describe_blocker(frame, asyncio.current_task(loop), self._heartbeat)
+            del frame  # It would keep the handler's variables alive.
             if not self._is_blocked(beat_at):  # The loop recovered before its stack was captured.
                 continue
-            log.warning(
-                "%s blocks the event loop, which stalls all other work on this worker. Use `await`, or "
-                "call slow functions with asyncio.to_thread.",
-                culprit,
-            )
+            own = _users_frame(stack)
+            with warnings.applied():
+                warn(
+                    log,
+                    Code.LOOP_BLOCKED,
+                    f"{_shown(own)} blocks the event loop, which stalls all other work on this worker. "
+                    f"It runs in {culprit}, at {' > '.join(map(_shown, stack[-FRAMES_SHOWN:]))}",
+                    "Use `await`, or call slow functions with asyncio.to_thread",
+                    place=f"{own.name} {own.filename}",
+                )
             asyncio.run(self._keep_leases(beat_at, logging.WARNING))
             log.warning("the event loop was blocked for %.1f s", time.monotonic() - beat_at)
 
@@ -118,15 +136,31 @@ class Watchdog:
                 log.log(level, "the watchdog could not renew leases, trying again: %r", error)
 
 
-def _describe_blocker(loop: asyncio.AbstractEventLoop, thread_id: int, heartbeat: Heartbeat) -> str:
-    """Describe the step, handler or task that is blocking a thread's event loop, with its stack trace."""
-    task: asyncio.Task[Any] | None = asyncio.current_task(loop)
-    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - the only way to inspect another thread's stack
-    lines = traceback.extract_stack(frame)[-FRAMES_SHOWN:]
-    location = " > ".join(f"{line.name} ({line.filename}:{line.lineno})" for line in lines)
+def _describe_blocker(frame: FrameType | None, task: asyncio.Task[Any] | None, heartbeat: Heartbeat) -> str:
+    """Describe the step, handler or task that a blocked event loop is running."""
     if step := step_on_stack(frame):
-        return f"{step}, at {location},"
+        return step
     for lease in heartbeat.held():
         if lease.task is task and task is not None:
-            return f"the handler {lease.claim.execution_kind!r} of {lease.claim.execution_id}, at {location},"
-    return f"{'code' if task is None else task.get_name()} at {location}"
+            return f"the handler {lease.claim.execution_kind!r} of {lease.claim.execution_id}"
+    return "a callback" if task is None else f"the asyncio task {task.get_name()!r}"
+
+
+def _users_frame(stack: traceback.StackSummary) -> traceback.FrameSummary:
+    """Return the innermost frame of the user's own code in the loop's current callback.
+
+    If the application is itself installed like a library, return the function that FlowFabric has called.
+    """
+    lines = list(takewhile(lambda line: line.filename not in _LOOP_FILES, reversed(stack)))
+    is_own = [line.filename.startswith(_OWN_FOLDER) for line in lines]
+    for line, own in zip(lines, is_own, strict=True):
+        if not (own or line.filename.startswith("<frozen") or is_installed(line.filename)):
+            return line
+    called = (
+        line for line, (own, by_own) in zip(lines, pairwise(is_own), strict=False) if by_own and not own
+    )
+    return next(called, stack[-1])
+
+
+def _shown(line: traceback.FrameSummary) -> str:
+    return f"{line.name} ({line.filename}:{line.lineno})"

@@ -31,16 +31,17 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescape
-from flowfabric.core.policies import retry_delay_ms
+from flowfabric.core.policies import may_retry, retry_delay_ms
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
-from flowfabric.handlers.exceptions import Fatal, is_marked_final
+from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.branches import Branch, Try, active_branch, current_tries, step_path
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.task.calls.backoff import hint_ms
+from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
-from flowfabric.task.calls.step_warnings import warn_of_late_success
+from flowfabric.task.calls.step_warnings import TRANSIENT, warn_of_late_success, warn_of_unlisted_retry
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import is_out_of_budget, leaves
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -172,9 +173,13 @@ class Tries:
 
     def describe(self) -> str:
         """Return the names of the step and of its handler, and the id of its run."""
-        journal, name = self._journal, self._journal_key[0]
-        own, claim = shown_parts(journal.full_names.get(name, name))[1], journal.claim
-        return f"the step {own!r} of the handler {claim.execution_kind!r} of {claim.execution_id}"
+        claim = self._journal.claim
+        return f"the step {self._own_name!r} of the handler {claim.execution_kind!r} of {claim.execution_id}"
+
+    @property
+    def _own_name(self) -> str:
+        name = self._journal_key[0]
+        return shown_parts(self._journal.full_names.get(name, name))[1]
 
     async def _try_in_span(self, function: functools.partial[Any], gate: Gate) -> Any:
         journal, (name, ordinal) = self._journal, self._journal_key
@@ -185,7 +190,7 @@ class Tries:
             "step_ordinal": ordinal,
             "try_index": self._try.index,
         }
-        with journal.tracing.step(shown_parts(journal.full_names.get(name, name))[1], attributes):
+        with journal.tracing.step(self._own_name, attributes):
             return await self._try_once(function, gate)
 
     async def _check_deadline(self, deadline_ms: int, function: functools.partial[Any]) -> None:
@@ -331,6 +336,15 @@ class Tries:
             warn_of_late_success(self.describe())
         return value
 
+    def _report_if_blocking(self, function: functools.partial[Any]) -> Any:
+        """Call a function on the event loop, and count the time for which it does not return."""
+        try:
+            return function()
+        finally:
+            seconds = time.monotonic() - self._began
+            if seconds > COUNTED_S and self._journal.leased.lease.observer is None:  # no debugger
+                count_blocking_call(function, seconds, self.describe())
+
     async def _call_function(
         self, function: functools.partial[Any], gate: Gate, invoke: Invoke | None
     ) -> Any:
@@ -342,8 +356,10 @@ class Tries:
         branch.gate, branch.is_in_step = gate, True
         branch.cancel_scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
+        if invoke is None and function.func is not asyncio.to_thread:
+            function = functools.partial(self._report_if_blocking, function)
         if FLASK in sys.modules:
-            function = step_in_app_context(function, in_thread=invoke is not None)
+            function = step_in_app_context(function, self.describe, in_thread=invoke is not None)
         if invoke is not None:
             function = functools.partial(self._report_if_abandoned, function)
         elif function.func is asyncio.to_thread and function.args:
@@ -412,9 +428,16 @@ class Tries:
         is_final = is_out_of_budget(error) or any(isinstance(leaf, NEVER_RETRIED) for leaf in leaves(error))
         if is_final or self._is_past_deadline or is_listed(error, options.give_up_on, category):
             return False
-        return (
-            is_listed(error, options.retry_on, category) if options.retry_on else not is_marked_final(error)
-        )
+        if not options.retry_on:
+            return not is_marked_final(error)
+        if is_listed(error, options.retry_on, category):
+            return True
+        # A Retry may be meant for the handler's slower retries.
+        claim = self._journal.claim
+        policy = None if claim.policy is None or claim.rollback else claim.policy.retry_policy
+        if not (may_retry(policy, TRANSIENT, 0) or may_retry(policy, Retry.__name__, 0)):
+            warn_of_unlisted_retry(error, self.describe(), place="step")
+        return False
 
     async def _record(self, failed_try: FailedTry, error: Exception, next_at: int) -> None:
         """Store a failed try in a new entry, or in place of the latest."""
