@@ -29,6 +29,7 @@ from flowfabric.contracts.states import (
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core import records
 from flowfabric.core.explain.facts import Facts
+from flowfabric.core.journal.left_steps import LeftStep
 from flowfabric.core.records.locks import LockHolder
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
 
@@ -332,6 +333,14 @@ SITUATIONS = {
     "completed, with unread signals": ended(TerminalOutcome.SUCCESS, mailbox=mailbox("payed", "packed")),
     "failed": ended(TerminalOutcome.FAILED, **FAILED),
     "failed, with a hook": ended(TerminalOutcome.FAILED, hook_ids=(OTHER,), **FAILED),
+    "failed, with left steps": ended(
+        TerminalOutcome.FAILED, left_steps=(LeftStep("leg/0 > book", 0, True), LeftStep("pay", 1)), **FAILED
+    ),
+    "failed, with many left steps": ended(
+        TerminalOutcome.FAILED,
+        left_steps=(LeftStep("a", 0, True), LeftStep("b", 0, True), *[LeftStep("c", 0)] * 98),
+        **FAILED,
+    ),
     "failed too often": ended(TerminalOutcome.FAILED, replay_count=1_000, **FAILED),
     "failed in a rollback": ended(TerminalOutcome.FAILED, **FAILED, **rollback()),
     "rolled back": ended(TerminalOutcome.FAILED, **FAILED, **rollback(left=2, is_finished=True)),

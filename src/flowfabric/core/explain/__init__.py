@@ -15,7 +15,7 @@ from flowfabric.contracts.explaining import Detail, Explanation, WaitingReason
 from flowfabric.contracts.overlap import OverlapAction
 from flowfabric.contracts.states import LifecyclePhase
 from flowfabric.core.explain.blockers import explain_blocked
-from flowfabric.core.explain.endings import explain_ended
+from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, explain_ended, left_steps_words
 from flowfabric.core.explain.facts import RUNS_NAMED_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.waits import child_ids, explain_suspended, upstream_ids
 from flowfabric.core.explain.workers import explain_active, explain_queued
@@ -52,6 +52,8 @@ def explain(facts: Facts) -> Explanation:
         reason = _extended(
             reason, f"The run expires {facts.when(execution.deadline_at)} unless it has ended."
         )
+    if facts.left_steps:
+        reason = _with_left_steps(reason, facts)
     if execution.lock is not None:
         reason = _with_lock(reason, facts)
     if execution.overlap is not None and execution.overlap.newest_id:
@@ -126,6 +128,12 @@ def _with_next_try(reason: Reason, facts: Facts, entry: JournalRecord) -> Reason
         reason, sentence, step=failed.step, failed_tries=failed.number, next_try_at=entry.wake_at
     )
     return replace(reason, names=(*reason.names, facts.retried_step))
+
+
+def _with_left_steps(reason: Reason, facts: Facts) -> Reason:
+    names = tuple(dict.fromkeys(step.own_name for step in facts.left_steps))
+    reason = _extended(reason, left_steps_words(facts.left_steps), steps_not_undone=names)
+    return replace(reason, advice=f"{LEFT_STEPS_ADVICE} {reason.advice}", names=(*reason.names, *names))
 
 
 def _with_drift(reason: Reason, name: str, ordinal: int, count: int) -> Reason:

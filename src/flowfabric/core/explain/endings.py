@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Execution
 
 LEFT_STEPS_ADVICE: Final = (
-    "Unless an earlier compensation covers a step's effect, check it and undo it by hand."
+    "Check each step's effect, and undo it by hand unless an earlier compensation covers it."
 )
 
 _REASONS: Final = {
@@ -94,9 +94,6 @@ def explain_ended(facts: Facts) -> Reason:
     )
     if unread := unread_names(facts.mailbox):
         sentence += f" It never read the signal{'s' * (len(unread) > 1)} {listing([*map(repr, unread)])}."
-    left_names = tuple(dict.fromkeys(step.own_name for step in facts.left_steps))
-    if left_names:
-        sentence, advice = f"{sentence} {left_steps_words(facts.left_steps)}", f"{LEFT_STEPS_ADVICE} {advice}"
     return Reason(
         WaitingReason.ENDED,
         sentence,
@@ -110,9 +107,8 @@ def explain_ended(facts: Facts) -> Reason:
             "ended_at": execution.completed_at,
             "replays_left": max(0, left),
             **({"unread_signals": unread} if unread else {}),
-            **({"steps_not_undone": left_names} if left_names else {}),
         },
-        left_names if cause is None else (cause.execution_kind, *left_names),
+        () if cause is None else (cause.execution_kind,),
     )
 
 

@@ -16,7 +16,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.journal import RecordStepArgs
-from flowfabric.core.explain.endings import LEFT_STEPS_ADVICE, left_steps_words
 from flowfabric.core.journal.left_steps import (
     LEFT_STEPS_MAX,
     LEFT_STEPS_NAME,
@@ -194,12 +193,14 @@ class ShieldedSteps:
     def warn(self) -> None:
         """Warn of the left steps of a run that will not complete."""
         if steps := self._listed:
-            claim, words = self._journal.claim, left_steps_words(steps)
+            from flowfabric.core.explain import endings  # noqa: PLC0415 - imports the rules
+
+            claim, words = self._journal.claim, endings.left_steps_words(steps)
             warn(
                 log,
                 Code.SHIELDED_STEP_NOT_UNDONE,
                 f"{claim.execution_id} ({claim.execution_kind!r}) does not complete. {words}",
-                f"{LEFT_STEPS_ADVICE} Register a compensation directly after its step, or instead before a "
+                f"{endings.LEFT_STEPS_ADVICE} Register a compensation directly after its step, or before a "
                 "step that can be interrupted",
             )
 
