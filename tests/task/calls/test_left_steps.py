@@ -353,20 +353,14 @@ async def test_a_step_that_is_left_is_named_on_every_store(ff, sim):
     ("between", "expected"), [("note", ("+a -a", "", [])), ("step", ("+a", "a", [CODE]))]
 )
 async def test_the_same_holds_for_a_sync_handler(ff, sim, stop, between, expected):
-    log, asked = [], threading.Event()
-
-    async def cancel(run_id):
-        await ff.run(run_id).cancel()
+    log, asked, cancelled = [], threading.Event(), threading.Event()
 
     @ff.handler(strict=True)
     def travel(task: SyncTask) -> None:
         def reserve():
             log.append("+a")
             asked.set()
-            if stop == "cancel":
-                task.step("cancel", cancel, task.execution_id)
-            else:
-                block_until(lambda: current_branch().is_stopped)
+            block_until(lambda: cancelled.is_set() or current_branch().is_stopped)
 
         def leg():
             task.with_options(shield=True).step("a", reserve)
@@ -379,7 +373,12 @@ async def test_the_same_holds_for_a_sync_handler(ff, sim, stop, between, expecte
 
         leg() if stop == "cancel" else task.gather(leg, lambda: task.step("hotel", refuse))
 
-    assert await outcome(sim, await ff.submit(travel), log) == expected
+    run = await ff.submit(travel)
+    if stop == "cancel":
+        await until(asked.is_set)
+        await run.cancel()
+        cancelled.set()
+    assert await outcome(sim, run, log) == expected
 
 
 async def test_a_step_whose_worker_dies_while_a_cancellation_waits_for_it_is_named(ff, sim):

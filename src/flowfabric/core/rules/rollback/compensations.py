@@ -144,9 +144,8 @@ def begin_rollback(work: Work, args: BeginRollbackArgs) -> BeginRollbackResult:
         return RollbackNotPending()
     execution = work.edit(execution)
     assert execution.rollback is not None
-    execution.rollback = replace(
-        execution.rollback, shielded_steps=()
-    )  # The worker has listed the left ones.
+    # A worker that reports its stop has itself listed the steps that it has left.
+    execution.rollback = replace(execution.rollback, shielded_steps=())
     make_claimable(work, execution, is_lost=has_lost_lease(work, execution))
     return RollbackBegun()
 
