@@ -52,7 +52,7 @@ class Code(Enum):
 
     # Endings
     STEP_AFTER_END = "A step has succeeded after its run was cancelled or had expired, and is not recorded."
-    SHIELDED_STEP_NOT_UNDONE = "A run ends with a shielded step that was interrupted or has no compensation."
+    SHIELDED_STEP_NOT_UNDONE = "A shielded step was interrupted, or its run stopped before its registration."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
