@@ -31,6 +31,7 @@ OUTSIDE_RECORDS = {
     "journal reservation": ("BlockState", None),
     "journal call": ("Recorded", None),
     "journal decoded value": ("Decoded", None),
+    "journal left step": ("LeftStep", None),
     "journal ending": ("LastEvents", None),
     "journal fatal error": ("FatalError", None),
     "journal waitpoint": ("PublishedWaitpoint", None),
