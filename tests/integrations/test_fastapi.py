@@ -1,15 +1,18 @@
 """A web app with the lifespan, the dependency, the event stream and the error responses."""
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
 
 import httpx
 import pytest
 from fastapi import Depends, FastAPI, Request
+from fastapi.testclient import TestClient
 
-from flowfabric import FlowFabric, FlowFabricError, Run, Task, errors
+from flowfabric import FlowFabric, FlowFabricError, Run, SyncTask, Task, errors, sync
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.integrations.fastapi import error_response, event_stream, find_run, lifespan
+from tests.support.polling import block_until
 
 ff = FlowFabric("memory://")
 app = FastAPI(lifespan=lifespan(ff, worker=True), exception_handlers={FlowFabricError: error_response})
@@ -81,3 +84,31 @@ async def test_an_answer_to_a_finished_run_is_not_called_retryable(client):
     await run.result()
     body = (await client.post(f"/runs/{run.execution_id}/refusal")).json()
     assert (body["code"], body["retryable"]) == ("execution_not_active", False)
+
+
+@pytest.mark.slow
+def test_a_sync_app_serves_def_routes_and_its_streams_keep_no_thread():
+    blocking = sync.FlowFabric("memory://")
+    shop = FastAPI(lifespan=lifespan(blocking, worker=True))
+
+    @blocking.handler
+    def ship(task: SyncTask) -> str:
+        return task.wait_for_signal("packed").payload
+
+    shop.post("/orders")(lambda: blocking.submit(ship).execution_id)
+
+    @shop.get("/orders/{execution_id}")
+    def follow(request: Request, run: Annotated[sync.Run, Depends(find_run(blocking))]):
+        opened.append(run)
+        return event_stream(request, run)
+
+    opened = []
+    with TestClient(shop) as client, ThreadPoolExecutor(50) as pool:
+        order = client.post("/orders").json()
+        streams = [pool.submit(client.get, f"/orders/{order}") for _ in range(50)]
+        block_until(lambda: len(opened) == 50)  # Starlette has 40 threads.
+        assert client.get("/orders/unknown").status_code == 404
+        opened[0].signal("packed", "parcel 7")
+        assert all("event: ended" in stream.result().text for stream in streams)
+    with pytest.raises(RuntimeError, match="not started"):
+        blocking.submit(ship)
