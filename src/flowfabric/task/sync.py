@@ -27,7 +27,7 @@ from flowfabric.util.flask_contexts import branch_in_app_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
-    from datetime import timedelta
+    from datetime import datetime, timedelta
 
     from flowfabric._typing import (
         Arguments,
@@ -548,7 +548,7 @@ class SyncTask(Claimed):
         )
         return self._runtime.call_from_thread(lambda thread: approval()(self._options, thread.invoke))
 
-    def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
+    def sleep(self, duration: datetime | timedelta | float, name: str = "sleep") -> None:
         """Sleep without occupying a worker.
 
         See ``Task.sleep``.

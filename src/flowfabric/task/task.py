@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import copy
 import functools
+import math
 from collections.abc import Awaitable, Coroutine
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Literal, Never, ParamSpec, TypeVar, Unpack, cast, overload
 
 from flowfabric.client.approvals import Approval, ApprovalRequest, Decision
@@ -761,15 +762,24 @@ class Task(Claimed):
             self._options, None
         )
 
-    async def sleep(self, duration: timedelta | float, name: str = "sleep") -> None:
+    async def sleep(self, duration: datetime | timedelta | float, name: str = "sleep") -> None:
         """Sleep without occupying a worker. Afterwards the handler may run again from the top.
 
         Args:
             duration: seconds or a timedelta, counted from the first time the handler reaches this call.
+                Or a datetime with a time zone, which is recorded then. A past time does not wait.
             name: the name of this sleep in the journal.
+
+        Raises:
+            InvalidInput: the datetime has no time zone.
         """
         self._check_options("sleep", "Call it on the task itself")
-        await sleeps.sleep(self._runtime, _milliseconds(duration, "duration"), name)
+        if not isinstance(duration, datetime):
+            await sleeps.sleep(self._runtime, _milliseconds(duration, "duration"), name)
+        elif duration.utcoffset() is None:
+            raise refusal("duration", duration, "a datetime with a time zone, such as datetime.now(UTC)")
+        else:
+            await sleeps.sleep(self._runtime, 0, name, until_ms=math.ceil(duration.timestamp() * 1_000))
 
     async def suspend(
         self,

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
 
-async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
-    """Implement ``Task.sleep``."""
+async def sleep(runtime: Runtime, duration_ms: int, name: str, *, until_ms: int | None = None) -> None:
+    """Implement ``Task.sleep``. With ``until_ms``, a time on the store's clock, the duration is ignored."""
     journal = runtime.journal
     # A sleep that is a branch of a race belongs to that race, whatever its duration is now.
     fingerprint = None if journal.branch().is_member else digest_of
     journal_key = journal.next_key(
         name,
-        alike=f"{duration_ms} ms",
+        alike=f"{duration_ms} ms" if until_ms is None else "until",
         fingerprint=fingerprint,
         arguments=[duration_ms],
         repetition=Repetition.HARMLESS,
@@ -31,9 +31,10 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
         entry = journal.find(journal_key, Role.SLEEP)
         if entry is None:
             await runtime.begin(is_wait=True)
-            wake_at = await journal.now() + duration_ms
+            now = await journal.now()
+            wake_at = now + duration_ms if until_ms is None else max(now, until_ms)
             # A journal of an earlier format may be on an earlier server, which would not record the sleep.
-            may_share_commit = duration_ms > 0 and journal.claim.journal_format >= FORMAT_4
+            may_share_commit = wake_at > now and journal.claim.journal_format >= FORMAT_4
             if may_share_commit and call.is_alone and not call.branch.is_in_step:
                 # Nothing else is running, so the commit that releases the lease can record the sleep.
                 await runtime.waits.until_over(Wait(wake_at=wake_at, sleep_key=journal_key))
@@ -44,6 +45,8 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str) -> None:
             # Check for skipped steps even though the sleep is recorded. This is valid because no later
             # step of this branch can have been recorded while the sleep is still running.
             call.new = journal_key, Role.SLEEP
+        if until_ms is not None:
+            duration_ms = max(0, until_ms - entry.recorded_at)
         correction = runtime.matcher.correction
         wake_at = entry.wake_at or 0 if correction is None else correction.wake_at(entry, duration_ms)
         # A rollback's clock stops at its request, but the handler may have seen the sleep end after that.
