@@ -33,18 +33,12 @@ def type_misfit(problem: str) -> str:
     return Rule.NAMES.cited(problem, RESTORE_TYPE)
 
 
-_RELEASE_OF_DRIFT = (
-    "If the repair is outside the handler's own function, also raise its `version` or waive the run"
-)
-
-
-def drift_message(call: str, count: int, *, is_held_back: bool = False) -> str:
+def drift_message(call: str, count: int) -> str:
     """Return the message for ``count`` calls that have drifted, of which ``call`` is the first."""
     others = f" ({count:,} calls differ in all)" if count > 1 else ""
-    remedy = "Read clocks, random numbers and settings in steps, and sort sets"
     return Rule.DETERMINISM.cited(
         f"unchanged code gives {call} other arguments than it was recorded with{others}",
-        f"{remedy}. {_RELEASE_OF_DRIFT}" if is_held_back else remedy,
+        "Read clocks, random numbers and settings in steps, and sort sets",
     )
 
 

@@ -69,7 +69,10 @@ class Drift:
     @property
     def reason(self) -> str:
         """The reason for which a strict app holds the run back."""
-        return f"drift: {drift_message(self._first, len(self.calls), is_held_back=True)}. {self._causes}"
+        return (
+            f"drift: {drift_message(self._first, len(self.calls))}. A repair outside the handler's own "
+            f"function also needs a new `version`, or a waiver. {self._causes}"
+        )
 
     @property
     def if_waived(self) -> str:
