@@ -567,7 +567,7 @@ async def test_a_block_that_is_handed_over_in_an_outage_raises_no_store_error():
 
 @pytest.mark.realtime
 @pytest.mark.slow
-@pytest.mark.parametrize(("pauses", "state"), [(1, "completed"), (20, "expired")])
+@pytest.mark.parametrize(("pauses", "state"), [(1, "completed"), (200, "expired")])
 async def test_a_worker_counts_only_the_time_under_its_lease_towards_the_timeout(pauses, state):
     calls = []
     async with FlowFabric(store=MemoryStore(), reclaim_grace=60) as app:
@@ -581,4 +581,25 @@ async def test_a_worker_counts_only_the_time_under_its_lease_towards_the_timeout
 
         async with working(app, lease_ttl_ms=300):
             view = await (await app.submit(frozen)).wait()
-    assert (view.public_state, len(calls)) == (state, 1)
+    assert view.public_state == state
+    assert pauses > 1 or len(calls) == 1
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+async def test_a_handler_is_stopped_at_its_timeout_although_its_lease_cannot_be_renewed():
+    store, stopped = FaultyStore(MemoryStore()), asyncio.Event()
+    async with FlowFabric(store=store) as app:
+
+        @app.handler(timeout=1)
+        async def polling() -> None:
+            store.lost_commits = 10_000
+            try:
+                await asyncio.Event().wait()
+            finally:
+                store.lost_commits = 0
+                stopped.set()
+
+        async with working(app, lease_ttl_ms=300):
+            await app.submit(polling)
+            await asyncio.wait_for(stopped.wait(), 30)

@@ -56,6 +56,7 @@ class Heartbeat:
         self.period_s = lease_ttl_ms / 1_000 / RENEWALS
         self.beat_s = min(max(self.period_s / 4, BEAT_S_MIN), BEAT_S_MAX)
         self.beat_at = time.monotonic()
+        self._pause_noted_at = 0.0
         self._engine = engine
         self._namespace = namespace
         self._outage = outage
@@ -72,7 +73,7 @@ class Heartbeat:
             )
         if claim.attempt_timeout_at is not None or claim.execution_deadline_at is not None:
             lease.limit_at = asked_at
-            _watch_limits(lease, None)
+            _watch_limits(self, lease, None)
         return lease
 
     def let_go(self, lease: Lease) -> None:
@@ -112,9 +113,26 @@ class Heartbeat:
             for lease in self._held.values()
         )
 
+    def note_pause(self) -> None:
+        """Extend the attempts' timeouts if nothing has run for so long that their leases have lapsed.
+
+        The store leaves out every lapse. A lapse in which this process has been running still counts here, or
+        a handler that blocks the loop again and again, or is cut off from the store, would never be stopped.
+        """
+        now, ttl_s = time.monotonic(), RENEWALS * self.period_s
+        pause_s, self._pause_noted_at = now - max(self.beat_at, self._pause_noted_at), now
+        for lease in self._held.values() if pause_s > ttl_s else ():
+            lapsed_at = max(lease.asked_at + ttl_s, now - pause_s + ttl_s - self.period_s)
+            if lease.pool_wait and lapsed_at < min(
+                now, lease.timed_out_at + lease.pool_wait.total_ms / 1_000
+            ):
+                lease.paused_ms += int(1_000 * (now - lapsed_at))
+                lease.timed_out_at += now - lapsed_at
+
     async def run(self) -> None:
         """Renew every lease each time a third of its TTL has passed, until cancelled."""
         while True:
+            self.note_pause()
             self.beat_at = time.monotonic()
             await self.renew_due()
             await asyncio.sleep(self.beat_s)
@@ -183,17 +201,21 @@ async def renew(engine: AnyEngine, namespace: str, leases: Sequence[Lease]) -> l
     return results
 
 
-def _watch_limits(lease: Lease, passed_s: float | None) -> None:
+def _watch_limits(heartbeat: Heartbeat, lease: Lease, passed_s: float | None) -> None:
     """Stop a handler at its timeout or deadline, or set a timer for the earlier of the two.
 
     Args:
+        heartbeat: the heartbeat that holds the lease.
         lease: a lease with a time limit.
         passed_s: the time since the claim for which the last timer was set, or None for the first timer. A
-            wait for a pool process or a lapse of the lease may have moved the timeout since.
+            wait for a pool process or a pause of the process may have moved the timeout since.
     """
+    if passed_s is not None:
+        heartbeat.note_pause()  # This timer may be the first to run after one.
     claim, limits = lease.claim, []
     if claim.attempt_timeout_at is not None and lease.pool_wait is not None:
-        limits.append((claim.attempt_timeout_at + lease.uncounted_ms, Stop.ATTEMPT_TIMEOUT))
+        uncounted_ms = lease.pool_wait.total_ms + lease.paused_ms
+        limits.append((claim.attempt_timeout_at + uncounted_ms, Stop.ATTEMPT_TIMEOUT))
     # During a shielded step, the deadline is left to the store's timer, which acts like a cancellation.
     if claim.execution_deadline_at is not None and not lease.shields:
         limits.append((claim.execution_deadline_at, Stop.EXECUTION_DEADLINE))
@@ -207,7 +229,7 @@ def _watch_limits(lease: Lease, passed_s: float | None) -> None:
     left_s = limit_s - (passed_s or 0)
     lease.limit_at += left_s
     delay_s = left_s + LIMIT_SLACK_S if passed_s is None else left_s
-    lease.timer = asyncio.get_running_loop().call_later(delay_s, _watch_limits, lease, limit_s)
+    lease.timer = asyncio.get_running_loop().call_later(delay_s, _watch_limits, heartbeat, lease, limit_s)
 
 
 def _has_timeout_news(lease: Lease, now: float) -> bool:

@@ -167,6 +167,7 @@ class Lease:
             run has not waited for a pool process.
         watches_timeout: whether the store's timer for that timeout waits for this worker's report.
         pool_wait: the time by which such waits extend the timeout, or None if the attempt has no timeout.
+        paused_ms: the time by which pauses of the whole process extend it, because the lease had lapsed.
         is_rehearsal: whether the handler only repeats an attempt, and may begin no call.
         precedes_retry: whether that attempt has failed, and the rehearsal measures values for its retry.
         result: the result and the lock's new state without codecs, if a final re-run compares them.
@@ -197,7 +198,7 @@ class Lease:
     is_rehearsal = precedes_retry = was_cancelled = has_run_ended = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
-    _lapsed_s = 0.0
+    paused_ms = 0
     logs: LogBuffer | None = None
     shields: Shields | None = None
     left_steps: LeftSteps | None = None
@@ -398,25 +399,10 @@ class Lease:
 
         So the lease never expires later on the worker than in the store.
         """
-        if self.pool_wait is not None:
-            lapse_s = self._lapse_s()
-            self._lapsed_s, self.timed_out_at = self._lapsed_s + lapse_s, self.timed_out_at + lapse_s
-            self.pool_wait.stored_ms = self.pool_wait.sent_ms
         self.asked_at = asked_at
+        if self.pool_wait is not None:
+            self.pool_wait.stored_ms = self.pool_wait.sent_ms
         self._asked_at_wall = time.time() - (time.monotonic() - asked_at)
-
-    @property
-    def uncounted_ms(self) -> int:
-        """The time that does not count towards the attempt's timeout: waits for a process, and lapses."""
-        assert self.pool_wait is not None
-        return self.pool_wait.total_ms + int(1_000 * (self._lapsed_s + self._lapse_s()))
-
-    def _lapse_s(self) -> float:
-        """Return how long ago the lease has lapsed, unless the attempt had timed out by then."""
-        assert self.pool_wait is not None
-        lapsed_at = self.asked_at + self.claim.lease_ttl_ms / 1_000
-        had_time_left = self.timed_out_at + self.pool_wait.total_ms / 1_000 > lapsed_at
-        return max(0.0, time.monotonic() - lapsed_at) if had_time_left else 0.0
 
     def may_have_expired(self) -> bool:
         """Return whether another worker may own the execution by now.
