@@ -20,7 +20,7 @@ from contextlib import (
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NoReturn, overload
 
-from mcp import Client, ConnectionClosedError, SessionNotFoundError
+from mcp import Client, ConnectionClosedError, MCPError, SessionNotFoundError
 from mcp.server import Server
 from mcp.server.mcpserver import MCPServer
 from mcp.types import CallToolResult, Tool
@@ -58,6 +58,8 @@ class _Session:
 
     client: Client
     opened_at: float
+    calls: int = 0
+    """The number of calls in flight."""
     is_silent: bool = False
     """Whether a step has timed out while it waited for the check."""
     tolerated: tuple[type[Exception], object] | None = None
@@ -172,22 +174,34 @@ class MCPTools:
                         self._replace("TimeoutError")
                     listing: list[Tool] | Exception
                     try:
-                        listing, failure = await self._read_tools(session.client, tool), None
+                        listing, failure = await self._check(session, tool, twice=may_replace), None
                     except asyncio.CancelledError:
-                        # A step that has waited for the opening may have left no time for the check.
-                        session.is_silent |= session.opened_at < began and _has_timed_out()
+                        # A step that has waited for the opening may have left no time for the check, and a
+                        # server that serves one request at a time may be busy with another call.
+                        is_free = session.opened_at < began and not session.calls
+                        session.is_silent |= is_free and _has_timed_out()
                         raise
                     except Exception as error:  # noqa: BLE001 - servers refuse a lost session in many ways
                         listing, failure = error, (type(error), getattr(error, "code", None))
                     if may_replace and failure not in (None, session.tolerated):
                         self._replace(type(listing).__name__)
                     session.is_silent, session.tolerated = False, failure
+                    session.calls += 1
                     try:
                         yield session.client, listing
                     except Exception:
                         session.tolerated = None
                         raise
+                    finally:
+                        session.calls -= 1
                     return
+
+    async def _check(self, session: _Session, tool: str | None, *, twice: bool) -> list[Tool]:
+        """List the tools. One refusal, as by a rate limit, is no reason to lose the server's state."""
+        if twice and session.tolerated is None:
+            with suppress(MCPError):
+                return await self._read_tools(session.client, tool)
+        return await self._read_tools(session.client, tool)
 
     def _replace(self, cause: str) -> NoReturn:
         log.info("the MCP server %r has not listed its tools (%s); opening a new session", self._name, cause)

@@ -16,7 +16,7 @@ from mcp.server import Server
 from mcp.types import CallToolResult, ListToolsResult, Tool
 from starlette.responses import JSONResponse, Response
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, RunFailed, Task
 from flowfabric.integrations.mcp import MCPTools
 from flowfabric.testing import simulate
 from tests.integrations.mcp_tools import shop as program
@@ -158,6 +158,17 @@ async def test_a_lost_session_is_replaced_once_and_fails_no_request(shop, ask, l
     await until(lambda: sorted(shop.events) == ["close", "open", "open"])
 
 
+async def test_one_refused_check_keeps_the_session(shop, ask):
+    async def refuse_once(*request):
+        shop.refusals.clear()
+        await error(200, -32_000)(*request)
+
+    await result_of(ask(1))
+    shop.refusals["tools/list"] = refuse_once
+    assert await result_of(ask(2)) == shop.result
+    assert (shop.refusals, shop.events) == ({}, ["open"])
+
+
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
 async def test_a_changed_result_type_is_known_before_the_call(shop, ask, mode):
     shop.options["mode"] = mode
@@ -214,6 +225,19 @@ async def test_a_session_that_does_not_answer_in_time_is_replaced(shop, ask, rea
     shop.refusals[1] = None
     assert await result_of(ask(2, **options)) == shop.result
     assert (shop.refunds, shop.events.count("open")) == ([1, 2], 2)
+
+
+@pytest.mark.realtime
+async def test_a_server_that_is_busy_with_another_call_keeps_its_session(shop, ask):
+    slow = await ask(99)
+    await until(lambda: shop.refunds)
+    shop.refusals["tools/list"] = None
+    with pytest.raises(RunFailed):
+        await result_of(ask(1, timeout=0.3))
+    shop.refusals.clear()
+    shop.may_answer.set()
+    await slow.result(30)
+    assert (await result_of(ask(2)), shop.events) == (shop.result, ["open"])
 
 
 @pytest.mark.realtime
