@@ -5,6 +5,7 @@ The search only serves warnings, so it is bounded, and may miss a change late in
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from flowfabric.codec.roundtrip import is_equal
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 
 VALUES_MAX: Final = 1_000
 """The number of values that a search compares. A container that is unchanged counts as one."""
+SAMPLED_ITEMS: Final = 20
+SAMPLED_KEYS: Final = 100
 
 
 class Change(NamedTuple):
@@ -45,6 +48,15 @@ def first_change(value: Any, decoded: Any) -> Change | None:
         else:
             return Change("value", type(before).__name__, type(after).__name__)
     return None
+
+
+def sample_of(value: Any, depth: int = 3) -> Any:
+    """Return a value with only the first members of its outer lists and dicts, which is cheap to encode."""
+    if depth and type(value) in (list, tuple):
+        return [sample_of(item, depth - 1) for item in value[:SAMPLED_ITEMS]]
+    if depth and type(value) is dict:
+        return {key: sample_of(item, depth - 1) for key, item in islice(value.items(), SAMPLED_KEYS)}
+    return value
 
 
 _RENAMED: Final = object()

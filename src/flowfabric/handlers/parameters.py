@@ -37,7 +37,7 @@ from flowfabric.codec.arguments import (
 from flowfabric.codec.constraints import Constraints, Converter
 from flowfabric.codec.json_form import fields_of
 from flowfabric.codec.json_readers import reader_of
-from flowfabric.codec.lost_types import first_change
+from flowfabric.codec.lost_types import first_change, sample_of
 from flowfabric.codec.type_hints import signature_of
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.core.payloads.input_bindings import NO_INPUT, Input, Signature, new_binding
@@ -293,12 +293,13 @@ class Parameters:
         encoded = self._checked(self.encode_by_name(values), ARGUMENTS)
         for name, value in values.items():
             if type(value) not in _SCALARS and self.type_of(name) is Any:
-                self._warn_of_lost_type(name, value, encode_value(value))
+                self._warn_of_lost_type(name, value)
         return encoded
 
-    def _warn_of_lost_type(self, name: str, value: Any, encoded: tuple[bytes, str]) -> None:
+    def _warn_of_lost_type(self, name: str, value: Any) -> None:
         """Warn if a parameter without a type is going to get another value than the given one."""
-        if (change := first_change(value, decode_value(*encoded))) is not None:
+        sample = sample_of(value)
+        if (change := first_change(sample, decode_value(*encode_value(sample)))) is not None:
             warn(
                 log,
                 Code.INPUT_TYPE_LOST,
@@ -339,7 +340,7 @@ class Parameters:
             if self.single not in self._constraints:
                 encoded = encode_value(value, expected)
                 if expected is Any and type(value) not in _SCALARS:
-                    self._warn_of_lost_type(self.single, value, encoded)
+                    self._warn_of_lost_type(self.single, value)
                 return encoded
             return self._checked(*encode_value(value, self._form_of(self.single, encode_value, value)))
         if self.is_empty or value is None:
