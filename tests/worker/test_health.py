@@ -86,6 +86,17 @@ async def test_an_outage_leaves_a_worker_healthy_but_not_ready(outage, is_full, 
         release.set()
 
 
+async def test_a_worker_whose_token_a_server_refuses_is_unhealthy_until_it_is_accepted(monkeypatch):
+    async def refuse():
+        raise errors.Unauthorized
+
+    async with probed(FlowFabric(store=(store := SilentStore()))) as (probes, _):
+        monkeypatch.setattr(store._gate, "pass_through", refuse)
+        await probes.become(503, 503)
+        monkeypatch.undo()
+        await probes.become(200, 200)
+
+
 async def test_a_draining_worker_is_healthy_but_not_ready_and_then_frees_its_port():
     ff, begun, release = FlowFabric("memory://"), asyncio.Event(), asyncio.Event()
 

@@ -14,6 +14,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.engine.engine import Engine
+from flowfabric.errors import Unauthorized
 from flowfabric.observability.listener import listening
 from flowfabric.stores.connection_faults import is_refused_login
 from flowfabric.worker.claims import STUCK
@@ -134,7 +135,7 @@ class Health:
                     await self._write()
             except Exception as error:  # noqa: BLE001 - the probes report it, and claims and renewals log it
                 self._can_write, self._failed_at = False, time.monotonic()
-                is_refused = is_refused_login(error)
+                is_refused = is_refused_login(error) or isinstance(error, Unauthorized)  # by a server
                 self._refused_since = (self._refused_since or self._failed_at) if is_refused else None
             else:
                 self._can_write, self._refused_since = True, None
