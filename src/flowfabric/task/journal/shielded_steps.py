@@ -200,8 +200,7 @@ class ShieldedSteps:
                 log,
                 Code.SHIELDED_STEP_NOT_UNDONE,
                 f"{claim.execution_id} ({claim.execution_kind!r}) does not complete. {words}",
-                f"{endings.LEFT_STEPS_ADVICE} Register a compensation directly after its step, or before a "
-                "step that can be interrupted",
+                f"{endings.LEFT_STEPS_ADVICE} Register a compensation directly after its step",
             )
 
     @property
