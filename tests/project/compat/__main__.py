@@ -55,6 +55,17 @@ def check_stored_types(release):
     return surface_changes.unexcused(changes, release.tree, ROOT)
 
 
+def start_server(store, stack):
+    """Start a server until the stack closes, and return its URL."""
+    try:
+        # The first release takes no `durability` for PostgreSQL, so that server must flush its commits.
+        server = postgres.Server({}) if store == "postgres" else valkey.Server()
+    except CannotStart as error:
+        raise CannotJudge(str(error)) from None
+    stack.callback(server.remove)
+    return server.url() if store == "postgres" else server.url(durability="D1")
+
+
 def check_scene(scene, release, store):
     """Play a scene on a new store. If it fails, its ledgers and logs are kept."""
     with ExitStack() as stack:
@@ -62,12 +73,7 @@ def check_scene(scene, release, store):
         if store == "sqlite":
             url = f"sqlite:///{folder}/store.db?synchronous=NORMAL"
         else:
-            try:
-                server = (postgres if store == "postgres" else valkey).Server()
-            except CannotStart as error:
-                raise CannotJudge(str(error)) from None
-            stack.callback(server.remove)
-            url = server.url(durability="D1")
+            url = start_server(store, stack)
         try:
             with scenes.staged(url, folder, release) as stage:
                 scene(stage, release, today())
