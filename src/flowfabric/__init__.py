@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.overlap import Batch, Debounce
     from flowfabric.handlers.templates import Template
     from flowfabric.task import PublishedWaitpoint, ReceivedSignal, SignalTimeout, SyncTask, Task
+    from flowfabric.task.declared import step, step_key
 
 __all__ = [
     "Answer",
@@ -95,6 +96,8 @@ __all__ = [
     "all_of",
     "any_of",
     "quorum",
+    "step",
+    "step_key",
 ]
 
 if sys.platform == "win32":
@@ -130,6 +133,7 @@ if not TYPE_CHECKING:
         "app",
         "task",
         "client.transactions",
+        "task.declared",
     )
 
     def __getattr__(name: str) -> object:

@@ -41,13 +41,15 @@ async def failure_of(ff, function):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [False, True])
-@pytest.mark.parametrize("method", ["step", "on_rollback"])
 @pytest.mark.parametrize(
-    ("arguments", "remedy"),
+    ("method", "arguments", "remedy"),
     [
-        (lambda: (charge, 1), '("charge", charge, ...)'),
-        (lambda: ("c", charge(1)), "without calling it"),
-        (lambda: ("c", charge_later(1)), "without calling it"),
+        ("step", lambda: (lambda: 1,), '("name", function, ...)'),
+        ("step", lambda: ("c", charge(1)), "without calling it"),
+        ("step", lambda: ("c", charge_later(1)), "without calling it"),
+        ("on_rollback", lambda: (charge, 1), '("charge", charge, ...)'),
+        ("on_rollback", lambda: ("c", charge(1)), "without calling it"),
+        ("on_rollback", lambda: ("c", charge_later(1)), "without calling it"),
     ],
 )
 async def test_a_step_without_a_name_or_a_function(ff, is_sync, method, arguments, remedy):

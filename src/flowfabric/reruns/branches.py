@@ -23,6 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from weakref import ref
 
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of
@@ -50,6 +51,9 @@ FRAMEWORK: Final = object()
 
 Frameworks move contexts between asyncio tasks, so any task may make calls in such a branch.
 """
+
+_entered: Final[dict[ref[BranchingRun], None]] = {}
+"""The handler runs of this process that have begun and not ended."""
 
 
 class ExitInBranch(BaseException):
@@ -113,14 +117,17 @@ class Try(CancelScope):
         has_ended: whether the step's function has returned, failed or been abandoned.
         is_cut_short: whether a call in this try was refused by the lease, or by a scope around the step.
         has_deadline: whether the step has a deadline, which cancels the children that it waits for.
+        outlasts_caller: whether the try goes on when the handler cancels its step, which has ``undo=``.
         shielded_task: the asyncio task of this try, if a cancellation of the run waits for it.
         open_waits: the number of waits in such a try.
+        thread: the id of the thread that runs the step's function, if ``asyncio.to_thread`` has chosen it.
         timeout: the ``StepTimeout`` that outlasts suspensions, while a try with a timeout runs.
     """
 
     in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
+    outlasts_caller = False
     shielded_task: asyncio.Task[Any] | None = None
-    open_waits = 0
+    open_waits = thread = 0
     timeout: Any = None
 
     def __init__(self, journal_key: tuple[str, int], index: int) -> None:
@@ -145,6 +152,7 @@ class Branch:
         gate: the ``Gate`` that delivers the branch's events in a reproducible order. None if the handler has
             no ``task`` parameter.
         cancel_scopes: the group members and step tries that enclose the branch, outermost first.
+        outlasted: the number of those, from the outside, whose stop does not reach the branch.
         framework: a predicate for the modules of the framework that the branch runs in, if any.
         group: the task group that has started the branch's asyncio task, if any.
         is_shared: whether the branch was started for other runs too; see ``services``.
@@ -182,6 +190,7 @@ class Branch:
         "is_shared",
         "is_unwinding",
         "may_call",
+        "outlasted",
         "path",
         "run",
         "start",
@@ -199,6 +208,7 @@ class Branch:
         self.is_shared: bool = begun_by is not None and begun_by.is_shared
         self.framework: Framework | None = None if begun_by is None else begun_by.framework
         self.cancel_scopes: tuple[CancelScope, ...] = () if begun_by is None else begun_by.cancel_scopes
+        self.outlasted: int = 0 if begun_by is None else begun_by.outlasted
         self.start: tuple[FrameType, object] | None = None
         self.group: object = None
         self.exception: BaseException | None = None
@@ -228,12 +238,12 @@ class Branch:
     @property
     def is_stopped(self) -> bool:
         """Whether the branch has lost a race, or belongs to a try of a step that was abandoned."""
-        return any(scope.is_stopped for scope in self.cancel_scopes)
+        return any(scope.is_stopped for scope in self.cancel_scopes[self.outlasted :])
 
     def note_cancelled_call(self) -> None:
         """Mark the tries that lose one of their calls, because a scope around them is stopped."""
         is_stopped = False
-        for scope in self.cancel_scopes:
+        for scope in self.cancel_scopes[self.outlasted :]:
             if is_stopped and isinstance(scope, Try):
                 scope.is_cut_short = True
             is_stopped |= scope.is_stopped
@@ -394,21 +404,25 @@ class BranchingRun(HandlerRun):
     Attributes:
         root: the branch of the handler function's own calls.
         function: the handler function.
+        runtime: a weak reference to the ``Runtime`` behind the handler's ``task``, if it takes one.
         unwinding: the state of the run since it was first interrupted, or None.
         step_of_thread: the branch of the step that a sync handler's own thread is running, or None.
     """
 
     function: Any = None
+    runtime: ref[Any] | None = None
     unwinding: Unwinding | None = None
     step_of_thread: Branch | None = None
 
     def __enter__(self) -> Self:
         self.root = Branch(self, "", self.caller)
         self._token = active_branch.set(self.root)
+        _entered[ref(self, _forget)] = None
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self.is_over = True
+        del _entered[ref(self)]
         active_branch.reset(self._token)
         if self.root.gate is not None:
             self.root.gate.close()
@@ -437,6 +451,16 @@ class BranchingRun(HandlerRun):
         if context is None or context.get(current_call) is not None:
             return None
         return context.get(active_branch)
+
+
+def _forget(run: ref[BranchingRun]) -> None:
+    _entered.pop(run, None)
+
+
+def is_any_handler_running() -> bool:
+    """Return whether a handler of this process is running. One that is paused in memory is not."""
+    runs = (reference() for reference in _entered.copy())
+    return any(run is not None and not (run.is_over or run.task.done()) for run in runs)
 
 
 def current_branch() -> Branch | None:

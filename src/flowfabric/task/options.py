@@ -16,11 +16,11 @@ class StepKwargs(TypedDict, total=False):
     retries: float | None
     backoff: Backoff | timedelta | float | None
     timeout: timedelta | float | None
-    process: bool
-    shield: bool
+    process: bool | None
+    shield: bool | None
     deadline: timedelta | float | None
-    retry_on: Iterable[str | type[Exception]]
-    give_up_on: Iterable[str | type[Exception]]
+    retry_on: Iterable[str | type[Exception]] | None
+    give_up_on: Iterable[str | type[Exception]] | None
 
 
 class WaitKwargs(TypedDict, total=False):

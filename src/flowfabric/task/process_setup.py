@@ -1,4 +1,4 @@
-"""Setup functions that apply a worker's settings in its pool processes.
+"""The state that a worker gives its pool processes: its settings, and the facts of the running call.
 
 A pool process imports the application anew, and so lacks whatever its worker has changed in memory.
 """
@@ -15,6 +15,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _added: Final[list[Callable[[], None]]] = []
+
+
+class PoolCall:
+    """The call that this process is serving, if it is a pool process. It serves one at a time.
+
+    Attributes:
+        step_key: the key of the step, or None for a handler's body.
+    """
+
+    is_running = False
+    step_key: str | None = None
 
 
 @contextmanager

@@ -28,7 +28,7 @@ from multiprocessing.reduction import ForkingPickler
 from multiprocessing.util import Finalize
 from operator import attrgetter
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from flowfabric.codec import Unencodable
@@ -39,7 +39,8 @@ from flowfabric.reruns.sync.contexts import isolated_context
 from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.process_places import ProcessPlaces
-from flowfabric.task.process_setup import process_preparations
+from flowfabric.task.process_setup import PoolCall, process_preparations
+from flowfabric.task.step_declarations import declaration_of
 from flowfabric.task.stored_errors.exceptions import (
     RemoteTraceback,
     StepFailure,
@@ -106,6 +107,7 @@ class ProcessPool:
         *,
         wait: PoolWait | None = None,
         run: object = None,
+        step_key: str | None = None,
     ) -> Answer:
         """Call a function in a pool process. Cancelling the call kills the process.
 
@@ -120,6 +122,7 @@ class ProcessPool:
             on_log: a function that receives each log record of the call, in another thread.
             wait: the run's stopwatch for the time that it waits for a process.
             run: the object under which a place may be reserved for this call.
+            step_key: the value of ``step_key()`` in the call.
 
         Raises:
             Unencodable: the function or an argument cannot be pickled. The function has not run.
@@ -130,7 +133,9 @@ class ProcessPool:
             "and its arguments must be picklable",
         )
         locale = django_support.active_locale()
-        call_context = bytes(ForkingPickler.dumps((LogContext.current(), in_trace, carried, locale)))
+        call_context = bytes(
+            ForkingPickler.dumps((LogContext.current(), in_trace, carried, locale, step_key))
+        )
         async with self._places.taken(run, wait or PoolWait()):
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
@@ -310,6 +315,7 @@ def _serve(pipe: Connection, lifeline: Connection, preparations: list[Callable[[
             # The context variables that imports set must outlast the call, unlike those that the call sets.
             loaded = _load(request, preparations)
             isolated_context().run(_answer, pipe, loaded, call_context, began_s)
+            PoolCall.is_running, PoolCall.step_key = False, None
             del loaded  # Its arguments may be large.
 
 
@@ -352,7 +358,8 @@ def _answer(
                 if isinstance(function, BaseException):
                     raise function
                 fork_scopes()
-                logs, in_trace, carried, locale = ForkingPickler.loads(call_context)
+                logs, in_trace, carried, locale, PoolCall.step_key = ForkingPickler.loads(call_context)
+                PoolCall.is_running = True
                 django_support.activate_locale(locale)
                 stack.enter_context(in_trace())
                 for sent in carried:
@@ -404,7 +411,7 @@ def _dumps(value: Any, rule: str) -> bytes:
 
 class _Pickler(ForkingPickler):
     def reducer_override(self, value: Any) -> Any:
-        """Pickle a function even if its module-level name refers to the handler that wraps it.
+        """Pickle a function even if its module-level name refers to the handler or step that wraps it.
 
         Refuse a function or class of an interactive session, whose main module has no file to import.
         """
@@ -414,15 +421,31 @@ class _Pickler(ForkingPickler):
                 f"{value.__qualname__} is defined in a notebook or at a prompt, so another process cannot "
                 "import it. Move it into a .py file and import it from there, or remove process=True"
             )
-        if inspect.isfunction(value) and value.__module__ in sys.modules:
+        function = value.__func__ if type(value) is MethodType else value
+        if inspect.isfunction(function) and function.__module__ in sys.modules:
+            place = function.__module__, function.__qualname__
             with suppress(AttributeError):
-                if _function_of_handler(value.__module__, value.__qualname__) is value:
-                    return _function_of_handler, (value.__module__, value.__qualname__)
+                if _function_of_handler(*place) is value:
+                    return _function_of_handler, place
+            with suppress(AttributeError):
+                if _function_of_step(*place) is function:
+                    # Pickle would look a method up on its instance, and find the declared step.
+                    return (
+                        (_function_of_step, place)
+                        if function is value
+                        else (partial, (function, value.__self__))
+                    )
         return NotImplemented
 
 
 def _function_of_handler(module: str, name: str) -> Any:
     return attrgetter(name)(importlib.import_module(module)).function
+
+
+def _function_of_step(module: str, name: str) -> Any:
+    found = attrgetter(name)(importlib.import_module(module))
+    declared = inspect.unwrap(getattr(found, "__func__", found), stop=declaration_of)
+    return None if (declaration := declaration_of(declared)) is None else declaration.function
 
 
 @dataclass(frozen=True)

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
     from flowfabric.contracts.rounds import NextRound
+    from flowfabric.core.journal.roles import JournalKey
     from flowfabric.handlers import Handler
     from flowfabric.handlers.dependencies import Dependency
     from flowfabric.handlers.failures import Ending
@@ -264,7 +265,11 @@ class Runtime:
                 "or use asyncio.to_thread.",
                 field="step_key",
             )
-        return str(uuid.uuid5(_STEP_KEYS, f"{self.idempotency_key}/{label_of(tries[-1].journal_key)!a}"))
+        return self.key_of(tries[-1].journal_key)
+
+    def key_of(self, journal_key: JournalKey) -> str:
+        """Return the idempotency key of the step with this journal key."""
+        return str(uuid.uuid5(_STEP_KEYS, f"{self.idempotency_key}/{label_of(journal_key)!a}"))
 
     def note_reading(self, *, of_run: bool = False, of_lease: bool = False) -> None:
         """Record that the handler has read a value that differs between its runs, or between its leases.

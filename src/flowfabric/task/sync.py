@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final, Literal, Never, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, ParamSpec, TypeVar, Unpack, overload
 
 from flowfabric.client.sync.children import blocking_run
 from flowfabric.contracts.budgets import UsageAlreadyApplied, UsageApplied, UsageSoftBreach
@@ -15,13 +15,15 @@ from flowfabric.contracts.streams import StreamMode
 from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.task.base import Claimed
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
-from flowfabric.task.calls.groups import in_order, is_handler, map_items
+from flowfabric.task.calls.declared_steps import DeclaredStep
+from flowfabric.task.calls.groups import MAP_THREADS, in_order, is_handler, map_items
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.restarts import Result
-from flowfabric.task.calls.steps import call_of, run_step
+from flowfabric.task.calls.steps import named_call, run_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import SyncReservation
+from flowfabric.task.step_declarations import DeclaredCall, declared_call
 from flowfabric.util.arguments import require_one_input
 from flowfabric.util.flask_contexts import branch_in_app_context
 
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
         WaitKwargs,
         WaitpointKwargs,
     )
+    from flowfabric.task.runtime import Runtime
     from flowfabric.task.task import Task
 
 P = ParamSpec("P")
@@ -62,8 +65,6 @@ T3 = TypeVar("T3")
 T4 = TypeVar("T4")
 T5 = TypeVar("T5")
 In = TypeVar("In")
-
-MAP_THREADS: Final = 64
 
 
 class SyncTask(Claimed):
@@ -92,14 +93,29 @@ class SyncTask(Claimed):
     @overload
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
-    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    @overload
+    def step(
+        self, runner: ThreadRunner, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+
+    @overload
+    def step(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+
+    @overload
+    def step(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+    def step(self, name: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run a function once and record its result in the journal.
 
         A sync function runs in the handler's thread.
         See ``Task.step``.
         """
         self._task._has_unused_options = False  # noqa: SLF001 - the two tasks are one to their users
-        runtime, call = self._runtime, call_of("step", name, function, args, kwargs)
+        runtime, (name, call) = self._runtime, named_call(name, args, kwargs)
+        if (declared := declared_call(call, self._options)) is not None:
+            return run_declared(runtime, name, declared)
         return runtime.call_from_thread(
             lambda thread: run_step(
                 runtime,
@@ -770,6 +786,11 @@ class SyncTask(Claimed):
         See ``Task.now``.
         """
         return self._runtime.block_on(self._task.now())
+
+
+def run_declared(runtime: Runtime, name: str, declared: DeclaredCall) -> Any:
+    """Run a declared step from a thread. A sync function runs in that thread."""
+    return runtime.call_from_thread(lambda thread: DeclaredStep(runtime, name, declared).run(thread.invoke))
 
 
 def _in_threads(branches: Iterable[Callable[[], T]]) -> list[Coroutine[Any, Any, T]]:

@@ -47,16 +47,18 @@ from flowfabric.task.calls import (
     usage,
 )
 from flowfabric.task.calls.approvals import ApprovalWait, call_approval
+from flowfabric.task.calls.declared_steps import DeclaredStep
 from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.restarts import Result
 from flowfabric.task.calls.step_warnings import check_child_options, warn_of_ignored_options
-from flowfabric.task.calls.steps import call_of, run_step
+from flowfabric.task.calls.steps import call_of, named_call, run_step
 from flowfabric.task.calls.waitpoints import DEFAULT_EXPIRY, create_waitpoint
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import NO_OPTIONS, step_options
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import Reservation
+from flowfabric.task.step_declarations import DeclaredCall, declared_call
 from flowfabric.util.arguments import refusal, require_one_input
 
 if TYPE_CHECKING:
@@ -75,6 +77,7 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.handlers import Handler, Target
     from flowfabric.task.options import ApprovalKwargs, WaitKwargs
+    from flowfabric.task.runtime import Runtime
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -96,6 +99,7 @@ class Task(Claimed):
     """
 
     _is_async = True
+    _declared: DeclaredStep | None = None
 
     @overload
     def step(
@@ -112,17 +116,33 @@ class Task(Claimed):
         self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]: ...
 
+    @overload
     def step(
-        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> Coroutine[Any, Any, Any]:
+        self, runner: ThreadRunner, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def step(
+        self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def step(
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+
+    def step(self, name: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         """Run a function once and record its result in the journal. Re-runs get the recorded result.
 
+        Write ``task.step(function, ...)``, or ``task.step(name, function, ...)`` to choose the step's name.
+        The function may be sync or async, and runs again only if it was interrupted before its result was
+        recorded. A sync function blocks the event loop, unless it is declared with ``@step`` or passed to
+        ``asyncio.to_thread``. A declared one brings its options.
+
         Args:
-            name: the step's name. Each use of a name gets its own journal entry, so a loop may repeat a name.
-                Each branch of the handler counts its uses separately.
-            function: a sync or async function. It runs again only if it was interrupted before its result was
-                recorded. A sync function blocks the event loop, so pass a slow one to ``asyncio.to_thread``.
-            *args: positional arguments for the function.
+            name: the step's name, or else the function, whose name it then has. Each use of a name gets its
+                own journal entry, so a loop may repeat a name. Each branch counts its uses separately.
+            *args: the function, if a name precedes it, and positional arguments for the function.
             **kwargs: keyword arguments for the function.
 
         Returns:
@@ -138,7 +158,9 @@ class Task(Claimed):
                 re-runs raise it again without calling the function.
         """
         self._has_unused_options = False
-        call = call_of("step", name, function, args, kwargs)
+        name, call = named_call(name, args, kwargs)
+        if (declared := declared_call(call, self._options)) is not None:
+            return start_declared(self._runtime, name, declared)
         return self._step(
             self._runtime.journal.next_key(name, fingerprint=fingerprint_of_step, arguments=call), call
         )
@@ -149,6 +171,8 @@ class Task(Claimed):
         This wrapper exists because FlowFabric's asyncio task factory recognises a step by the module in which
         the step's coroutine is defined.
         """
+        if self._declared is not None:
+            return await self._declared.run()
         return await run_step(self._runtime, journal_key, call, self._options)
 
     def with_options(
@@ -157,13 +181,15 @@ class Task(Claimed):
         retries: float | None = None,
         backoff: Backoff | timedelta | float | None = None,
         timeout: timedelta | float | None = None,
-        process: bool = False,
-        shield: bool = False,
+        process: bool | None = None,
+        shield: bool | None = None,
         deadline: timedelta | float | None = None,
-        retry_on: Iterable[str | type[Exception]] = (),
-        give_up_on: Iterable[str | type[Exception]] = (),
+        retry_on: Iterable[str | type[Exception]] | None = None,
+        give_up_on: Iterable[str | type[Exception]] | None = None,
     ) -> Task:
         """Return a copy of this task that runs steps with the given options.
+
+        Each option that is not None replaces that of a declared step.
 
         Args:
             retries: how many times a failed step is retried before its error reaches the handler. ``Fatal``
@@ -577,7 +603,8 @@ class Task(Claimed):
             function_or_handler: a function runs on this worker, as one step per item. A handler runs on any
                 worker, as one child run per item.
             items: the items, which must be the same in every re-run. Take them from the input or from a step.
-            concurrency: the maximum number of items processed at once. Unlimited by default.
+            concurrency: the maximum number of items processed at once. By default there is none, or 64 for a
+                sync function that is declared with ``@step``.
             return_exceptions: whether to return exceptions in place of results, as in ``gather``.
         """
         self._has_unused_options = False
@@ -1166,3 +1193,13 @@ def _milliseconds(duration: timedelta | float, name: str) -> int:
     except TypeError:
         wrong = refusal(name, duration, "seconds or a timedelta, such as timedelta(days=3)")
         raise TypeError(wrong.message) from None
+
+
+def start_declared(runtime: Runtime, name: str, declared: DeclaredCall) -> Coroutine[Any, Any, Any]:
+    """Take a declared step's place in the journal, and return the coroutine that runs it.
+
+    That is the coroutine of ``task.step``, by which branches and races are identified in the journal.
+    """
+    task = object.__new__(Task)
+    task._declared = step = DeclaredStep(runtime, name, declared)
+    return task._step(step.journal_key, step.call)

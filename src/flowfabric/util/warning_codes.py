@@ -37,6 +37,7 @@ class Code(Enum):
     STEPS_UNREACHED = "A run completes without having reached some recorded steps."
     STEP_OVERRAN = "A step could not be stopped at its time limit."
     STEP_BLOCKS_LOOP = "A plain function that is a step of an async handler has held up the event loop."
+    STEP_IN_THREAD_POOL = "A declared step was called in a bare thread pool while a handler was running."
     LOOP_BLOCKED = "Code has blocked a worker's event loop for seconds."
     RETRY_NOT_LISTED = "A `Retry` without a category is not retried, because `retry_on` does not list it."
     WORK_OUTSIDE_STEP = "A run is suspended while code outside steps is busy, so that code starts again."
@@ -53,6 +54,7 @@ class Code(Enum):
     # Endings
     STEP_AFTER_END = "A step has succeeded after its run was cancelled or had expired, and is not recorded."
     SHIELDED_STEP_NOT_UNDONE = "A shielded step was interrupted, or its run stopped before its registration."
+    CANCELLED_STEP_KEPT = "A run completes, so a step with `undo=` whose caller was cancelled is not undone."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
@@ -94,6 +96,7 @@ PER_RUN: Final = frozenset(
         Code.STOP_TOO_SLOW,
         Code.STEP_AFTER_END,
         Code.SHIELDED_STEP_NOT_UNDONE,
+        Code.CANCELLED_STEP_KEPT,
         Code.RACE_HIDES_FAILURE,
         Code.SCHEDULE_TIME_DROPPED,
     }

@@ -8,9 +8,7 @@ sees a record as the application's filters have left it.
 from __future__ import annotations
 
 import logging
-import sys
 import threading
-from contextvars import ContextVar
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,15 +16,12 @@ from flowfabric.engine.outages import current_guard
 from flowfabric.reruns.branches import Branch, active_branch
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.loop.hooks import executor_caller
+from flowfabric.reruns.sync.contexts import THREADS_INHERIT_CONTEXT, is_in_inherited_context
 from flowfabric.task.leases.engine import LeasedEngine
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
-"""Whether a new thread starts with a copy of its creator's context, as in free-threaded Python."""
-
-_probe: Final[ContextVar[bool]] = ContextVar("flowfabric_context_probe")
 _lock: Final = threading.Lock()
 _users: Final[set[object]] = set()
 _wrappers: Final[list[tuple[Any, Any]]] = []
@@ -72,23 +67,10 @@ def _owner() -> tuple[LeasedEngine | None, Branch | None]:
     branch, guard = active_branch.get(), current_guard.get()
     # Inside a call of `Task`, only the engine's code and its drivers are running.
     is_in_call = current_call.get() is not None
-    if branch is None or (THREADS_INHERIT_CONTEXT and _is_in_inherited_context()):
+    if branch is None or (THREADS_INHERIT_CONTEXT and is_in_inherited_context()):
         thread_id, context = executor_caller.get() or (None, None)
         branch = None
         if context is not None and thread_id == threading.get_ident():
             branch, guard, is_in_call = context.get(active_branch), context.get(current_guard), False
     is_own = branch is not None and not (branch.run.is_over or is_in_call)
     return guard if isinstance(guard, LeasedEngine) else None, branch if is_own else None
-
-
-def _is_in_inherited_context() -> bool:
-    """Return whether the current context is the one that this thread got from the code that started it.
-
-    That context says nothing about whose work the thread is doing now: a pool's thread serves many runs.
-    """
-    token = _probe.set(True)
-    try:
-        inherited = getattr(threading.current_thread(), "_context", None)
-        return inherited is not None and _probe in inherited
-    finally:
-        _probe.reset(token)

@@ -6,17 +6,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import FlowFabric, SyncTask, Task, sync
+from flowfabric import FlowFabric, SyncTask, Task, step, sync
 from flowfabric.codec import Encrypt
 
 
-def app_with(step, url):
+def app_with(name, url):
     app = FlowFabric(url)
 
     @app.handler(version=2)
     async def order(task: Task) -> None:
         sys.stdout.write("noise\n")
-        await task.step(step.lower(), int)
+        await task.step(name.lower(), int)
         await task.wait_for_signal("go")
 
     return app
@@ -35,8 +35,8 @@ async def begin(ff):
 def waiting(shell, monkeypatch):
     """The id of an order that was charged. The module ``releases`` has apps to check it with."""
     apps = {
-        name: app_with(step, shell.url)
-        for name, step in {"same": "charge", "renamed": "bill", "broken": None}.items()
+        name: app_with(step_name, shell.url)
+        for name, step_name in {"same": "charge", "renamed": "bill", "broken": None}.items()
     }
     monkeypatch.setitem(sys.modules, "releases", SimpleNamespace(**apps))
 
@@ -51,6 +51,26 @@ def test_an_execution_that_would_be_held_back_is_listed_and_fails_the_check(shel
     assert found["execution_id"] == waiting
     assert found["reason"].startswith("'bill' would run")
     assert shell.state(waiting) == "suspended"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "code"), [("charge", 0), ("bill", 1)])
+def test_a_declared_step_is_checked_by_its_name_and_does_not_run(shell, waiting, name, code):
+    app, effects = FlowFabric(shell.url), []
+
+    @step(name=name, undo=effects.append)
+    async def charge() -> int:
+        effects.append("charged")
+        return 0
+
+    @app.handler(version=2)
+    async def order(task: Task) -> None:
+        await charge()
+        await task.wait_for_signal("go")
+
+    sys.modules["releases"].declared = app
+    assert (shell.run("check", "releases:declared")[0], effects) == (code, [])
+    assert "not checked" not in shell.err
 
 
 @pytest.mark.slow

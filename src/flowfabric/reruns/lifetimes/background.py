@@ -5,9 +5,10 @@ is known to make no call is left out, such as a heartbeat:
 
 - it is in no step and in no task group;
 - and nothing that its code can reach names a method of ``Task`` other than those that only report or read,
-  or is another object of FlowFabric, such as the app.
+  or is a declared step or another object of FlowFabric, such as the app.
 
-A task that outlives the suspension (``services``) can still call other runs, so only ``Task`` counts for it.
+A task that outlives the suspension (``services``) can still call other runs, so only ``Task`` and
+declared steps count for it.
 
 This is a guess. A wrong "may call" keeps a worker slot for some minutes. A wrong "makes no call" delays the
 task's call until the handler's wait has ended, when the re-run starts the task again.
@@ -68,6 +69,8 @@ _FRAME_ATTRIBUTES: Final = {
 }
 _PASSIVE_MODULES: Final = ("flowfabric.errors", "flowfabric.reruns.", "flowfabric.testing.simulation.crashes")
 """FlowFabric's modules whose objects make no call, such as the task factory that a tracer has wrapped."""
+_CALLING_MODULES: Final = ("flowfabric.integrations.", "flowfabric.task.step_declarations")
+"""FlowFabric's modules whose objects make calls of ``Task`` for their caller."""
 _INSTALLED: Final = (*site.getsitepackages(), site.getusersitepackages())
 
 
@@ -132,7 +135,7 @@ def _may_call(task: asyncio.Task[Any], package: str, *, is_own: bool) -> bool:
                 source = pending if reach.is_application(_globals_of(module)) else in_packages
             source += reach.from_object(value, module)
         elif not (module.startswith(_PASSIVE_MODULES) or issubclass(kind, type)) and (
-            is_own or module.startswith("flowfabric.integrations.")
+            is_own or module.startswith(_CALLING_MODULES)
         ):
             return True
     is_named = bool(methods) if reach.has_unseen_code else not methods.isdisjoint(reach.names)

@@ -1,17 +1,37 @@
-"""Keeping two ``contextvars`` contexts equal, for code that alternates between an asyncio task and a thread.
+"""The ``contextvars`` contexts of threads.
 
-One context cannot serve both: a thread that has entered it would make the task fail when it is cancelled.
+Code that alternates between an asyncio task and a thread needs two contexts that are kept equal. One cannot
+serve both: a thread that has entered it would make the task fail when it is cancelled.
 """
 
 from __future__ import annotations
 
 import decimal
+import sys
+import threading
 from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Final, TypeAlias
 
 Changes: TypeAlias = dict[ContextVar[Any], Any]
 
+THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
+"""Whether a new thread starts with a copy of its creator's context, as in free-threaded Python."""
+
 _UNSET: Final = object()
+_probe: Final[ContextVar[bool]] = ContextVar("flowfabric_context_probe")
+
+
+def is_in_inherited_context() -> bool:
+    """Return whether the current context is the one that this thread got from the code that started it.
+
+    That context says nothing about whose work the thread is doing now: a pool's thread serves many runs.
+    """
+    token = _probe.set(True)
+    try:
+        inherited = getattr(threading.current_thread(), "_context", None)
+        return inherited is not None and _probe in inherited
+    finally:
+        _probe.reset(token)
 
 
 def isolated_context() -> Context:

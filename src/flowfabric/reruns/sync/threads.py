@@ -207,7 +207,7 @@ class CallingThread:
         assert gate is not None
         active_branch.set(branch)
         current_call.set(None)
-        watch = gate.code.threads.pop(self._ident, None)
+        watch, scopes = gate.code.threads.pop(self._ident, None), branch.cancel_scopes[branch.outlasted :]
         run.waiting[self._ident] += 1
         if branch.caller is UNORDERED and not branch.is_in_step:
             run.has_pool_threads = True
@@ -220,7 +220,7 @@ class CallingThread:
 
         def hand_back(task: asyncio.Task[Any]) -> None:
             run.waiting.subtract(self._ident)
-            for scope in branch.cancel_scopes:
+            for scope in scopes:
                 del scope.tasks[task]
             gate.code.threads[self._ident] = (
                 watch.again() if watch else ThreadWatch(self._ident, reports_end=False)
@@ -233,7 +233,7 @@ class CallingThread:
             BranchCoroutine(carry_out(), branch, is_concurrent=False)
         )
         task.add_done_callback(hand_back)
-        for scope in branch.cancel_scopes:
+        for scope in scopes:
             scope.tasks[task] = None
         gate.wake()
 

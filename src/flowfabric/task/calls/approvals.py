@@ -53,6 +53,7 @@ from flowfabric.task.journal.signals import (
 )
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.task.matching.fingerprints import digest_of
+from flowfabric.task.step_declarations import declared_call
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context
 from flowfabric.util.user_warnings import warn
@@ -168,9 +169,13 @@ class ApprovalWait:
         """
         journal = self._runtime.journal
 
+        send = self._notify
+        if send is not None and (declared := declared_call(partial(send), options)) is not None:
+            send, options = declared.call, declared.options
+
         def notify(request: ApprovalRequest) -> Awaitable[None] | None:
-            assert self._notify is not None
-            return _discard(sending) if inspect.isawaitable(sending := self._notify(request)) else None
+            assert send is not None
+            return _discard(sending) if inspect.isawaitable(sending := send(request)) else None
 
         async with journal.call(self._first) as call:
             assert call.log is not None

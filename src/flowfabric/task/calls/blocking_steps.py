@@ -42,8 +42,8 @@ def count_blocking_call(function: Callable[..., Any], seconds: float, step: str)
             Code.STEP_BLOCKS_LOOP,
             f"the plain function {place} has held up the event loop, and with it all runs of this worker, "
             f"for {span}, last as {step}",
-            "Run it in a thread with task.step(name, asyncio.to_thread, function, ...), or write the handler "
-            "with `def`",
+            "Declare it with @step, which runs it in a thread, or use task.step(name, asyncio.to_thread, "
+            "function, ...), or write the handler with `def`",
             place=place,
             handler=place,  # once, even if several handlers use it
         )

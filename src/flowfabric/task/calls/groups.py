@@ -30,6 +30,7 @@ from flowfabric.reruns.branches import Member, begin_member, journal_name
 from flowfabric.reruns.calls import LAST
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
+from flowfabric.task.calls.declared_steps import MappedSteps
 from flowfabric.task.calls.step_warnings import check_child_options
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.tries import Invoke
@@ -50,6 +51,8 @@ Start = Callable[[], Awaitable[Any]]
 """A function that starts one branch of a ``gather``, ``race``, ``quorum`` or ``map``."""
 
 POLL_S: Final = 0.002
+MAP_THREADS: Final = 64
+"""The default ``concurrency`` of a ``map`` whose steps run in threads."""
 
 
 async def gather(
@@ -109,16 +112,16 @@ async def map_items(
         )
     if not callable(function):
         raise TypeError(f"map takes a function or a handler, not {type(function).__name__}")
-    named = function.func if isinstance(function, functools.partial) else function
-    name = getattr(named, "__name__", type(named).__name__)
-    journal = runtime.journal
+    journal, steps = runtime.journal, MappedSteps(runtime, function, in_order(items, "items"), options)
 
-    async def step(item: Any) -> Any:
-        bound = functools.partial(function, item)
-        journal_key = journal.next_key(name, fingerprint=fingerprint_of_step, arguments=bound)
+    async def step(index: int) -> Any:
+        bound, register = steps.calls[index], steps.undos[index].register if steps.undos else None
+        journal_key = journal.next_key(steps.name, fingerprint=fingerprint_of_step, arguments=bound)
         call = journal.call(journal_key)
         try:
-            return await run_step(runtime, journal_key, bound, options, invoke=invoke, call=call)
+            return await run_step(
+                runtime, journal_key, bound, steps.options, invoke=invoke, call=call, register=register
+            )
         except Exception:
             if return_exceptions and call.failure is not None and call.log is not None:
                 call.log.add_failure(call.failure)
@@ -126,18 +129,27 @@ async def map_items(
                 await journal.save(call.log)
             raise
 
-    items = in_order(items, "items")
-    whole = functools.partial(function, items)
     # A map with other items is a new one, whose steps still take the records of equal items.
     journal_key = journal.next_key(
-        "map", fingerprint=fingerprint_of_step, arguments=whole, repetition=Repetition.HARMLESS
+        "map", fingerprint=fingerprint_of_step, arguments=steps.whole, repetition=Repetition.HARMLESS
     )
-    group = Group(runtime, [functools.partial(step, item) for item in items], journal_key, concurrency)
-    async with journal.call(journal_key) as map_call:
-        map_call.arguments = whole
-        map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
-        await map_call.raise_stored_failure()
-        return await group.outcomes(return_exceptions=return_exceptions)
+    starts = [functools.partial(step, index) for index in range(len(steps.calls))]
+    group = Group(
+        runtime, starts, journal_key, concurrency or (MAP_THREADS if steps.options.in_thread else None)
+    )
+    with steps.registering():
+        async with journal.call(journal_key) as map_call:
+            map_call.arguments = steps.whole
+            map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
+            try:
+                await map_call.raise_stored_failure()
+                return await group.outcomes(return_exceptions=return_exceptions)
+            except (Exception, asyncio.CancelledError):
+                for index, undo in enumerate(steps.undos):
+                    await undo.register_if_recorded(
+                        map_call, journal.first_key(group.path_of(index), steps.name)
+                    )
+                raise
 
 
 def is_handler(value: object) -> bool:
@@ -306,9 +318,13 @@ class Group:
         if self._interrupt is not None:
             raise self._interrupt
 
+    def path_of(self, index: int) -> str:
+        """Return the prefix of the journal names in one of the group's branches."""
+        return f"{self._path}/{index} > "
+
     def _start(self, index: int) -> None:
-        member, path = self._members[index], f"{self._path}/{index} > "
-        running = begin_member(self._branch, member, path, self._run_member(index))
+        member = self._members[index]
+        running = begin_member(self._branch, member, self.path_of(index), self._run_member(index))
         # With an eager task factory, the branch may already have finished.
         if not running.done():
             self._running[index] = running
@@ -363,7 +379,7 @@ class Group:
         def is_at_work(index: int) -> bool:
             member, shielded = self._members[index], self._journal.shielded
             # A thread is in no call on its way from a shielded step, past any notes, to the registration.
-            is_on_way = shielded is not None and shielded.is_open_in_thread(f"{self._path}/{index} > ")
+            is_on_way = shielded is not None and shielded.is_open_in_thread(self.path_of(index))
             is_busy = (is_on_way and index in self._running) or run.has_busy_steps(within=member)
             return bool(member.recording) or (time.monotonic() < until and is_busy)
 
@@ -385,6 +401,8 @@ class Group:
             self._members[index].stop()
         if self._running:
             await asyncio.wait(list(self._running.values()))
+            if self._journal.shielded is not None:  # A member's task does not wait for its thread's call.
+                await self._journal.shielded.until_outlasted(set(self._members))
 
     def give_up(self, call: JournalCall) -> None:
         """Close the waits and cancel the children of a cancelled ``map``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final
@@ -13,6 +14,7 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
+from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.step_warnings import warn_of_late_success, warn_of_lost_type
 from flowfabric.task.calls.tries import Invoke, Tries, close_inner_waits
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -20,17 +22,43 @@ from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
+from flowfabric.task.step_declarations import declaration_of, unwrapped
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from flowfabric.task.runtime import Runtime
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
+def named_call(
+    first: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[str, functools.partial[Any]]:
+    """Return the name and the call for the arguments of ``task.step``, whose first may be the function.
+
+    Raises:
+        TypeError: that function has no name, or the function has been called instead of passed.
+    """
+    if not callable(first):
+        if args and callable(args[0]):
+            return first, functools.partial(args[0], *args[1:], **kwargs)
+        has_name = bool(args) or isinstance(first, str)
+        raise _no_function("step", *((first, *args[:1]) if has_name else ("name", first)))
+    call = functools.partial(first, *args, **kwargs)
+    named, *_ = unwrapped(call)
+    if (declaration := declaration_of(getattr(named, "__func__", named))) is not None:
+        return declaration.name, call
+    name = getattr(named, "__name__", None)
+    if not isinstance(name, str) or name.startswith("<"):
+        raise TypeError('This function has no name, so give its step one: task.step("name", function, ...).')
+    return name, call
+
+
 def call_of(
     method: str, name: Any, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> functools.partial[Any]:
-    """Return the call that ``task.step`` or ``task.on_rollback`` is asked to make.
+    """Return the call that ``task.on_rollback`` or ``task.on_end`` is asked to make.
 
     Raises:
         TypeError: the name is missing, or the function has been called instead of passed.
@@ -42,9 +70,13 @@ def call_of(
         raise TypeError(
             f'task.{method} takes a name before the function: task.{method}("{own}", {own}, ...).'
         )
+    raise _no_function(method, name, function)
+
+
+def _no_function(method: str, name: Any, function: Any = None) -> TypeError:
     if inspect.iscoroutine(function):
         function.close()  # or Python would also warn that it was never awaited
-    raise TypeError(
+    return TypeError(
         f"task.{method} needs a function, but got a value of type {type(function).__name__}. "
         f"Pass it with its arguments, without calling it: task.{method}({name!r}, function, argument)."
     )
@@ -60,6 +92,7 @@ async def run_step(
     role: Role = Role.STEP,
     call: JournalCall | None = None,
     may_vary: bool = False,
+    register: Callable[[JournalCall, JournalKey, Any], Awaitable[None]] | None = None,
     **fields: Any,
 ) -> Any:
     """Return a step's recorded result, or run the step and record its result.
@@ -74,9 +107,13 @@ async def run_step(
             function is the engine's own, and its entry gets no duration.
         call: the step's ``JournalCall``, if the caller needs to inspect it afterwards.
         may_vary: whether the arguments may differ in a re-run of a correct handler, so that they never drift.
+        register: the function that registers the step's ``undo`` with its result. If the handler cancels
+            such a step, the current try is still finished, recorded and registered.
         fields: further fields of ``RecordStepArgs``.
     """
     journal, is_compensation = runtime.journal, role is Role.UNDO
+    if invoke is None and options.in_thread:
+        invoke = run_branch_in_thread
     returns = Any if is_compensation else return_type(function)
     values = fingerprinted_values(function, runtime.outside_ids)
     fingerprint = step_digest(journal_key[0], values)
@@ -85,7 +122,7 @@ async def run_step(
     # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
         if options.shield and not is_compensation:
-            call.shield()
+            call.shield(has_undo=register is not None)
 
         # Look up
         entry = journal.find(journal_key, role)
@@ -93,6 +130,8 @@ async def run_step(
         runtime.matcher.compare(journal_key, entry, fingerprint, values, step_digest, basis=basis)
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
+            if register is not None:
+                await register(call, journal_key, journal.value_of(entry, returns))
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
         call.arguments, call.function = call.arguments or function, function
@@ -114,22 +153,27 @@ async def run_step(
             # values, so no fingerprint is stored.
             fingerprint = 0
         try:
-            entry = await journal.record_result(
+            recording = journal.record_result(
                 journal_key,
                 role,
                 None if is_compensation else value,
                 returns,
-                is_finished_work=invoke is not None or not call.is_cancel_requested,
+                is_finished_work=invoke is not None or tries.has_outlasted or not call.is_cancel_requested,
                 took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
                 fingerprint=fingerprint,
                 basis=fingerprint and basis,
                 given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
                 **fields,
             )
+            entry = await (recording if register is None else uninterrupted(recording))
         except LeaseLostInterrupt:
             if journal.leased.lease.has_run_ended and role is Role.STEP and runtime.next_round is None:
                 warn_of_late_success(tries.describe())
             raise
+        if register is not None:
+            await register(call, journal_key, journal.value_of(entry, returns))
+            if call.is_cancel_requested:
+                raise asyncio.CancelledError
         call.precedes_registration = options.shield and not is_compensation
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)

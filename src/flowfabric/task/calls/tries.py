@@ -4,6 +4,7 @@
   leaves no record and does not count towards the retry limit.
 - A step's count of failed tries is reset in each retry or replay of the execution, and in each try of an
   outer step. So is its deadline.
+- A try of a step with ``undo=`` runs in an asyncio task of its own, which the handler cannot cancel.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ import logging
 import math
 import random
 import sys
+import threading
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec.structs import replace
@@ -34,20 +36,22 @@ from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescap
 from flowfabric.core.policies import may_retry, retry_delay_ms
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
-from flowfabric.reruns.branches import Branch, Try, active_branch, current_tries, step_path
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import Branch, BranchCoroutine, Try, active_branch, current_tries, step_path
 from flowfabric.reruns.calls import current_call
 from flowfabric.reruns.ordering.gate import Gate
-from flowfabric.reruns.sync.threads import run_branch_in_thread
+from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
 from flowfabric.task.calls.step_warnings import TRANSIENT, warn_of_late_success, warn_of_unlisted_retry
 from flowfabric.task.journal.entries import attachment_key
-from flowfabric.task.journal.failures import is_out_of_budget, leaves
+from flowfabric.task.journal.failures import Cleanup, is_out_of_budget, leaves
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import StepOptions
 from flowfabric.task.journal.step_timeouts import StepTimeout, timer_key
 from flowfabric.task.journal.step_values import coded_step_bytes
+from flowfabric.task.leases.shields import CHECK_S
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
 from flowfabric.util.flask_contexts import FLASK, step_in_app_context
 from flowfabric.util.user_warnings import warn
@@ -80,8 +84,10 @@ class Tries:
 
     Attributes:
         has_made_calls: whether the step's function has made journalled calls of its own.
+        has_outlasted: whether a try in a task of its own has ended without being cancelled.
     """
 
+    has_outlasted = False
     _latest: JournalEntry | None = None
     """The entry of the latest failed try."""
     _deadline_at: int | None = None
@@ -98,6 +104,8 @@ class Tries:
         self.has_made_calls = False
         self._runtime, self._journal, self._options = runtime, runtime.journal, options
         self._call, self._journal_key, self._invoke = call, journal_key, invoke
+        self._task = call.task
+        """The asyncio task that runs the current try."""
         self._next_at: int | None = None
         claim = self._journal.claim
         self._series: tuple[int, ...] = claim.replay_count, claim.retry_count
@@ -124,7 +132,7 @@ class Tries:
 
     async def until_success(self, function: functools.partial[Any]) -> Any:
         """Call the function until it succeeds, or raise the error of the last try."""
-        journal, outer = self._journal, self._call.log
+        journal, outer, has_undo = self._journal, self._call.log, self._call.has_undo
         assert outer is not None
         shielded = journal.shielded if self._options.shield and journal.claim.rollback is None else None
         try_once = self._try_once if journal.tracing is None else self._try_in_span
@@ -141,7 +149,8 @@ class Tries:
                 shielded.begin_try(self._journal_key)
             gate = Gate(journal.run, self._call.task)
             try:
-                value = await try_once(function, gate)
+                one_try = try_once(function, gate)
+                value = await (self._outlast_caller(one_try, gate) if has_undo else one_try)
                 self._try.has_ended = True
                 journal.leased.note_try(self._call.branch.path)
             except BaseException as error:
@@ -156,7 +165,8 @@ class Tries:
                 self.has_made_calls |= inner is not None
                 if inner is not None and isinstance(error, Exception):
                     await journal.end_attempt(inner, error, step_path(*self._journal_key))
-                if isinstance(error, Exception) and await self._retry_after(error):
+                is_unwanted = isinstance(error, Exception) and has_undo and self._call.is_cancel_requested
+                if isinstance(error, Exception) and not is_unwanted and await self._retry_after(error):
                     continue
                 if inner is not None:
                     # Defer the cleanups, since a retry of the execution would still need the step's waits and
@@ -164,12 +174,58 @@ class Tries:
                     inner.is_frozen = True
                     outer.cleanups += inner.take_cleanups()
                     close_inner_waits(self._call, self._journal_key)
+                if is_unwanted:
+                    raise asyncio.CancelledError from error
                 raise
             if (inner := journal.logs.pop(gate, None)) is not None:
                 self.has_made_calls = inner.is_frozen = True
-                for cleanup in inner.take_cleanups():
-                    await cleanup()
+                cleaning = _run_all(inner.take_cleanups())
+                await (uninterrupted(cleaning) if has_undo else cleaning)
             return value
+
+    async def _outlast_caller(self, one_try: Coroutine[Any, Any, Any], gate: Gate) -> Any:
+        """Run a try in an asyncio task of its own, and keep the caller's cancellation from it.
+
+        The cancellation is passed on once the lease is interrupted, or all of the try waits. A re-run would
+        not come back to such a wait.
+        """
+        run, call, own = self._journal.run, self._call, self._try
+        changed = Join()
+
+        async def run_try() -> Any:
+            task = asyncio.current_task()
+            assert task is not None
+            self._task = own.shielded_task = task
+            gate.code.tasks = {task}
+            try:
+                return await one_try
+            finally:
+                changed.wake()  # before the task ends, so that the step never looks idle
+
+        # As a branch, the task shows whether the try works or waits. No group lists it, so none cancels it.
+        branch = Branch(run, call.branch.path, None, call.branch)
+        branch.is_in_step = own.outlasts_caller = True
+        branch.cancel_scopes += (own,)
+        running: asyncio.Task[Any] = asyncio.create_task(
+            BranchCoroutine(run_try(), branch, is_concurrent=False)
+        )
+        running.add_done_callback(lambda _: changed.wake())
+        is_passed_on = False
+        while not running.done():
+            changed = Join()
+            # Neither a stop of the lease nor a wait of the try cancels a cancelled caller again.
+            poll = run.loop.call_later(CHECK_S, changed.wake) if call.is_cancel_requested else None
+            with suppress(asyncio.CancelledError):
+                await changed
+            if poll is not None:
+                poll.cancel()
+            if call.is_cancel_requested and not is_passed_on:
+                is_waiting = own.open_waits and not run.has_busy_steps(within=own)
+                if is_waiting or self._journal.leased.lease.is_interrupted:
+                    is_passed_on = running.cancel()
+        one_try.close()  # It has not started if its task was cancelled at once.
+        self.has_outlasted = not running.cancelling()
+        return running.result()
 
     def describe(self) -> str:
         """Return the names of the step and of its handler, and the id of its run."""
@@ -329,6 +385,10 @@ class Tries:
                     "Use process=True or `async def` to stop it in time",
                 )
 
+    def _call_in_executor(self, own: Try, function: Callable[[], Any]) -> Any:
+        own.thread = threading.get_ident()
+        return self._report_if_abandoned(function)
+
     def _report_if_abandoned(self, function: Callable[[], Any]) -> Any:
         """Call a sync function in its thread, and warn if it succeeds although its run has ended."""
         own, value = self._try, function()
@@ -352,8 +412,10 @@ class Tries:
 
         The journal names of the calls that the function makes are prefixed with the step's path.
         """
-        branch = Branch(self._journal.run, step_path(*self._journal_key), self._call.task, self._call.branch)
+        branch = Branch(self._journal.run, step_path(*self._journal_key), self._task, self._call.branch)
         branch.gate, branch.is_in_step = gate, True
+        if self._try.outlasts_caller:
+            branch.outlasted = len(branch.cancel_scopes)
         branch.cancel_scopes += (self._try,)
         in_branch, in_call = active_branch.set(branch), current_call.set(None)
         if invoke is None and function.func is not asyncio.to_thread:
@@ -364,7 +426,7 @@ class Tries:
             function = functools.partial(self._report_if_abandoned, function)
         elif function.func is asyncio.to_thread and function.args:
             inner = functools.partial(function.args[0], *function.args[1:], **function.keywords)
-            function = functools.partial(asyncio.to_thread, self._report_if_abandoned, inner)
+            function = functools.partial(asyncio.to_thread, self._call_in_executor, self._try, inner)
         if invoke is not None and self._journal.tracing is not None:
             function = functools.partial(self._journal.tracing.for_thread(function))
         has_failed = True
@@ -458,6 +520,11 @@ class Tries:
         )
 
 
+async def _run_all(cleanups: list[Cleanup]) -> None:
+    for cleanup in cleanups:
+        await cleanup()
+
+
 async def call_in_process(
     runtime: Runtime,
     journal_key: JournalKey,
@@ -473,7 +540,10 @@ async def call_in_process(
     carried = runtime.submissions.carried.for_process(str(getattr(function.func, "__module__", "")))
     on_log = functools.partial(journal.leased.keep_log, branch=None, step=journal_key if is_step else None)
     pool, lease = runtime.processes(), journal.leased.lease
-    answer = await pool.call(function, timeout_ms, in_trace, carried, on_log, wait=lease.pool_wait, run=lease)
+    step_key = runtime.key_of(journal_key) if is_step else None
+    answer = await pool.call(
+        function, timeout_ms, in_trace, carried, on_log, wait=lease.pool_wait, run=lease, step_key=step_key
+    )
     await journal.leased.report_pool_wait()
     if records_usage:
         usage_key = attachment_key(journal_key, Role.PROCESS, journal.count(journal_key, Role.PROCESS))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flowfabric.contracts.journal import FORMAT_4, CompensationState
 from flowfabric.core.journal.roles import ADDABLE, JournalKey, Role, role_of
+from flowfabric.reruns.activity import Counts
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import Branch, CancelScope, Member, current_cancel_scopes
 from flowfabric.reruns.lifetimes.cut_groups import CutGroups
@@ -48,6 +49,7 @@ class Compensations:
         before_new_call: a function that registers ``unstored``, if that is put off until the next new call.
         after_finished_step: the paths of the branches whose last call was a step that was recorded during a
             hand-over. They may still register its compensation.
+        unstarted: by a branch's path, the steps with ``undo=`` that it has called and that have yet to start.
         is_caught_up: whether this run has begun a step or another call that a re-run must repeat.
         cut_groups: the task groups that a stop has cut short. None outside a rollback.
         doubtful: the names of the compensations that follow such a group, by their keys.
@@ -90,6 +92,7 @@ class Compensations:
         self.found: dict[JournalKey, Compensation] = {}
         self.unstored: dict[JournalKey, Compensation] = {}
         self.after_finished_step: set[str] = set()
+        self.unstarted = Counts()
         self.cut_groups = CutGroups() if is_rollback else None
         self.doubtful: dict[JournalKey, str] = {}
         self.replay = Member("rollback", 0) if is_rollback else None

@@ -255,6 +255,13 @@ class Journal(Entries):
         if is_own and (lease.phase is Phase.SUSPENDED or is_stopped) and not lease.is_rehearsal:
             warn_of_cleanup(MAY_BE_SKIPPED, self.handler, name)
 
+    def first_key(self, path: str, name: str) -> JournalKey:
+        """Return the key for the first use of a name in the branch with this path, without allocating it."""
+        stored, full_name = _stored_name(path, name, self.claim.journal_format)
+        if full_name:
+            self.full_names[stored] = full_name
+        return stored, 0
+
     def peek_key(self, name: str) -> JournalKey:
         """Return the key for the next use of a name in the calling branch, without allocating it."""
         stored, _ = _stored_name(self.branch().path, name, self.claim.journal_format)
@@ -282,6 +289,11 @@ class Journal(Entries):
         return entry
 
     # Calls
+
+    def shielded_steps(self) -> ShieldedSteps:
+        """Return ``shielded``, and build it if this is its first use."""
+        self.shielded = self.shielded or ShieldedSteps(self)
+        return self.shielded
 
     def call(self, journal_key: JournalKey, *, is_optional: bool = False) -> JournalCall:
         """Return the context manager for a journalled call.
@@ -545,6 +557,7 @@ class JournalCall(Call):
         position: the value of ``Compensations.position`` when the call was made.
         follows: the shielded steps that were open when the call was made.
         shielded_at: the value of ``next_tick`` when the call was made, if it is a shielded step.
+        has_undo: whether it is a step that registers its own compensation.
         precedes_registration: whether this run has recorded the call, a shielded step or a note after one.
     """
 
@@ -561,7 +574,7 @@ class JournalCall(Call):
     """A step's function with its arguments, if the step has no result yet."""
     follows: Sequence[OpenStep] = ()
     shielded_at = 0
-    precedes_registration = False
+    has_undo = precedes_registration = False
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -579,10 +592,12 @@ class JournalCall(Call):
         if journal.shielded is not None:
             self.follows = journal.shielded.open_before(self.branch, is_optional=is_optional)
 
-    def shield(self) -> None:
+    def shield(self, *, has_undo: bool) -> None:
         """Mark the call as a shielded step."""
-        self._journal.shielded = self._journal.shielded or ShieldedSteps(self._journal)
-        self.shielded_at = next_tick()
+        shielded, self.shielded_at, self.has_undo = self._journal.shielded_steps(), next_tick(), has_undo
+        if has_undo:
+            assert self._journal_key is not None
+            shielded.begin_with_undo(self._journal_key, self)
 
     @property
     def gated(self) -> JournalCall:

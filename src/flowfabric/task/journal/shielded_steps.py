@@ -5,6 +5,8 @@ shows that the handler has gone on without one. A note or a tag after an open st
 
 A step is *left* if its latest try was interrupted, or if its branch was stopped while it was open. Only the
 run that has executed a step can tell, so it stores the list, and re-runs correct it as they get further.
+
+A step with ``undo=`` registers within its own call, so it is never open.
 """
 
 from __future__ import annotations
@@ -24,15 +26,18 @@ from flowfabric.core.journal.left_steps import (
     encode_left_steps,
 )
 from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import next_tick
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
+    from flowfabric.reruns.activity import HandlerRun
     from flowfabric.reruns.branches import Branch
     from flowfabric.task.journal.entries import Entries
+    from flowfabric.task.journal.journal import JournalCall
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -70,6 +75,12 @@ class ShieldedSteps:
         self._passed = Counter[str]()
         self._expected = Counter[str]()
         """By a branch's path, the registrations that may follow a note which it has got past."""
+        self._with_undo: dict[JournalKey, tuple[JournalCall, Join]] = {}
+        """The steps with ``undo=`` that have not returned, each with a future for that event."""
+        self._undoable: set[JournalKey] = set()
+        """Those of them that have registered."""
+        self._withheld: dict[JournalKey, None] = {}
+        """The steps that have registered their ``undo``, and whose callers were cancelled."""
 
     # Steps
 
@@ -89,6 +100,13 @@ class ShieldedSteps:
         self, journal_key: JournalKey, branch: Branch, called_at: int, error: BaseException | None
     ) -> None:
         """Take note of the outcome with which a step returns to the handler."""
+        if journal_key in self._with_undo:
+            self._with_undo.pop(journal_key)[1].wake()
+        if journal_key in self._undoable:
+            self._undoable.remove(journal_key)
+            if error is not None or branch.is_stopped:
+                self.withhold_result(journal_key)
+            return
         was_tried = journal_key in self._trying
         self._trying.pop(journal_key, None)
         if error is not None:
@@ -104,6 +122,47 @@ class ShieldedSteps:
         for outer in branch.lineage():
             if outer.path != branch.path:
                 self._inside[outer.path][branch.path] = step
+
+    # Steps with `undo=`
+
+    def begin_with_undo(self, journal_key: JournalKey, call: JournalCall) -> None:
+        """Take note of the call of a step with ``undo=``."""
+        self._with_undo[journal_key] = call, Join()
+
+    def register_undo(self, journal_key: JournalKey) -> None:
+        """Take note that a step has registered its own compensation."""
+        self._undoable.add(journal_key)
+        self._trying.pop(journal_key, None)
+        self._unlist(journal_key)
+
+    def withhold_result(self, journal_key: JournalKey) -> None:
+        """Take note that the handler goes on without the result of a step that has registered."""
+        self._withheld[journal_key] = None
+
+    async def until_outlasted(self, within: Collection[object] | None = None) -> None:
+        """Wait for the steps with ``undo=`` whose callers are cancelled, in these scopes or in the run."""
+        if returns := [
+            returned
+            for call, returned in self._with_undo.values()
+            if (call.is_cancel_requested or call.gated.is_cancel_requested)
+            and (within is None or any(scope in within for scope in call.branch.cancel_scopes))
+        ]:
+            await asyncio.wait(returns)
+
+    async def complete(self, run: HandlerRun) -> None:
+        """Let the cancelled steps of a handler that has returned finish, and warn that their effects stay."""
+        journal, claim = self._journal, self._journal.claim
+        if self._with_undo:
+            await run.settle()  # A cancellation may still be on its way to them.
+            await self.until_outlasted()
+        for journal_key in () if journal.leased.lease.is_interrupted else self._withheld:
+            warn(
+                log,
+                Code.CANCELLED_STEP_KEPT,
+                f"{claim.execution_id} ({claim.execution_kind!r}) completes, so the effect of the step "
+                f"{journal.shown(journal_key)} stays, although its caller was cancelled",
+                "undo= runs only in a rollback. Undo the step by hand, or let the run fail in this case",
+            )
 
     # The calls that follow them
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Final
 
@@ -33,6 +33,17 @@ class StepOptions:
     deadline_ms: int | None = None
     retry_on: Conditions = ()
     give_up_on: Conditions = ()
+    in_thread: bool = False
+    """Whether the function runs in a thread even in an async handler, as a declared ``def`` does."""
+    stated: tuple[str, ...] = field(default=(), compare=False)
+    """The fields that were given, and so replace those of a declared step."""
+
+    def overridden_by(self, given: StepOptions) -> StepOptions:
+        """Return these options with those that another set states."""
+        merged = replace(self, **{name: getattr(given, name) for name in given.stated})
+        if self.states_retries or given.states_retries:
+            return replace(merged, states_retries=True)
+        return replace(merged, retries=RETRIES_DEFAULT if merged.retry_on else 0)
 
     @property
     def omits_tries(self) -> bool:
@@ -44,17 +55,27 @@ NO_OPTIONS: Final = StepOptions()
 
 
 def step_options(
-    retries: float | None,
-    backoff: Backoff | timedelta | float | None,
-    timeout: timedelta | float | None,
+    retries: float | None = None,
+    backoff: Backoff | timedelta | float | None = None,
+    timeout: timedelta | float | None = None,
     *,
-    process: bool,
-    shield: bool = False,
-    deadline: timedelta | float | None,
-    retry_on: Iterable[str | type[Exception]],
-    give_up_on: Iterable[str | type[Exception]],
+    process: bool | None = None,
+    shield: bool | None = None,
+    deadline: timedelta | float | None = None,
+    retry_on: Iterable[str | type[Exception]] | None = None,
+    give_up_on: Iterable[str | type[Exception]] | None = None,
 ) -> StepOptions:
     """Validate the arguments of ``with_options`` and return them as ``StepOptions``."""
+    given = {
+        "retries": retries,
+        "backoff": backoff,
+        "timeout_ms": timeout,
+        "process": process,
+        "shield": shield,
+        "deadline_ms": deadline,
+        "retry_on": retry_on,
+        "give_up_on": give_up_on,
+    }
     if retries not in (None, math.inf) and (type(retries) is not int or retries < 0):
         raise arguments.refusal("retries", retries, "a whole number, 0 or more, or math.inf")
     retry_on = retry_conditions(retry_on)
@@ -68,6 +89,7 @@ def step_options(
     else:
         backoff = FixedBackoff(delay_ms=arguments.milliseconds(backoff, "backoff") or 0)
     timeout_ms = arguments.milliseconds(timeout, "timeout", may_be_zero=False)
+    process, shield = False if process is None else process, False if shield is None else shield
     arguments.require(process, bool, "process", "True or False")
     arguments.require(shield, bool, "shield", "True or False")
     return StepOptions(
@@ -80,4 +102,5 @@ def step_options(
         deadline_ms=arguments.milliseconds(deadline, "deadline", may_be_zero=False),
         retry_on=retry_on,
         give_up_on=error_conditions(give_up_on, "give_up_on"),
+        stated=tuple([name for name, value in given.items() if value is not None]),
     )

@@ -6,7 +6,7 @@ The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`
 | --- | --- | --- | --- |
 | ``HELD`` | yes, unless the stop reason is ``ROLLBACK`` | yes | |
 | ``RELEASING`` | it waits for the next phase | yes | |
-| ``FINISHING`` | no | yes | the result, the failure or the expiry |
+| ``FINISHING`` | only inside a step with ``undo=`` | yes | the result, the failure or the expiry |
 | ``HANDING_OVER`` | no | only finished work | that any worker may continue |
 | ``HELD_BACK`` | no | no | the reason |
 | ``LOST`` | no | no | nothing, or after lost writes that any worker may continue |
@@ -226,7 +226,9 @@ class Lease:
             CancelledError: a rollback is pending.
         """
         if self.phase not in (Phase.HELD, Phase.RELEASING):
-            raise self._refusal()
+            is_finishing = self.phase is Phase.FINISHING and self.stop_reason is None
+            if not (is_finishing and self.shields and self.shields.outlast_handler):
+                raise self._refusal()
         if self.stop_reason is Stop.ROLLBACK:
             raise asyncio.CancelledError
 

@@ -57,6 +57,11 @@ class Shields:
         """Whether the calling code is inside a running shielded step."""
         return any(one.journal_key in self._running for one in current_tries())
 
+    @property
+    def outlast_handler(self) -> bool:
+        """Whether it is inside one with ``undo=``, whose try is finished even if the handler has failed."""
+        return any(one.outlasts_caller and one.journal_key in self._running for one in current_tries())
+
     def add(self, step: Try) -> None:
         """Note that a try is starting, or continues after a wait."""
         if not step.has_ended:  # Another of its branches may have ended it while the store was asked.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import decimal
 import inspect
 import logging
@@ -10,6 +11,7 @@ from contextlib import asynccontextmanager, nullcontext
 from traceback import clear_frames
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import ref
 
 from msgspec.structs import replace
 
@@ -302,7 +304,7 @@ class Invocation:
             if not is_new:
                 runtime.matcher.begin_rerun(kept, handler.parameters.known_type_of, self._rehearsal)
             arguments.insert(0, task if handler.is_async else SyncTask(task))
-            runtime.run.run_calls = JournalledCalls(runtime)
+            runtime.run.run_calls, runtime.run.runtime = JournalledCalls(runtime), ref(runtime)
         return arguments
 
     @asynccontextmanager
@@ -332,7 +334,14 @@ class Invocation:
     async def _end_journal(self, runtime: Runtime, value: Any) -> None:
         """Finish the journal of a handler that has returned, and run its ``on_end`` functions."""
         if runtime.journal.shielded is not None:
-            runtime.journal.end_shielded_steps(None)
+            try:
+                with engine_code():
+                    await runtime.journal.shielded.complete(runtime.run)
+            except asyncio.CancelledError as error:
+                await self._end_steps(runtime, error)
+                raise
+            finally:
+                runtime.journal.end_shielded_steps(None)
         has_on_end = bool(runtime.journal.compensations.on_end)
         await runtime.journal.end_run(stores_order=self._worker.reruns_at_end or has_on_end)
         self._unreached_steps = printable(runtime.matcher.unreached_steps())
