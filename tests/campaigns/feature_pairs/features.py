@@ -149,6 +149,15 @@ async def compensation(task, world):
 
 
 @feature
+async def declared_steps(task, world):
+    cabins = []
+    for cabin in ("cabin 1", "cabin 2"):
+        cabins.append(await task.step(world.declared(cabin), cabin))
+        world.note_registration(cabin)
+    return cabins
+
+
+@feature
 async def on_end(task, world):
     await world.on_end("record the outcome")
     desk = await task.step("desk", world.effect, "desk")

@@ -5,6 +5,7 @@ import tempfile
 from contextvars import ContextVar
 from functools import cache
 
+from flowfabric import step
 from flowfabric.reruns.branches import current_tries
 from flowfabric.testing.simulation.crashes import current_worker
 from tests.campaigns.feature_pairs.ledger import Effect, Execution
@@ -97,6 +98,19 @@ class World:
         if name not in self.execution.offered:
             self.execution.offered.append(name)
         await self._task.on_rollback(name, through, lambda name: self._write(name, undoes=True), name)
+        self.note_registration(name)
+
+    def declared(self, name):
+        """Return a declared step that has an effect, and registers its compensation with ``undo=``."""
+        if name not in self.execution.offered:
+            self.execution.offered.append(name)
+
+        def undo(_receipt, name, **_spent):
+            self._write(name, undoes=True)
+
+        return step(name=name, undo=undo)(self.effect)
+
+    def note_registration(self, name):
         self.execution.registered.setdefault(name, self._trial.ledger.position())
 
     async def on_end(self, name):
@@ -110,7 +124,7 @@ class World:
             self.execution.offered.append(name)
         self.execution.at_every_end.add(name)
         await self._task.on_end(name, release)
-        self.execution.registered.setdefault(name, self._trial.ledger.position())
+        self.note_registration(name)
 
     def job(self, name, duration=0, fails=False):
         """The input of another handler: it has two effects, between which it sleeps or fails."""

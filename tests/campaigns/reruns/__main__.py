@@ -5,6 +5,7 @@ from functools import partial
 
 from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
+from tests.campaigns.reruns.sagas import SagaTrial
 from tests.campaigns.reruns.trial import Trial
 from tests.campaigns.runner import make_parser, play_cases
 from tests.support.caches import CACHE_MODES
@@ -20,7 +21,7 @@ if __name__ == "__main__":
         "--cache", nargs="+", default=CACHE_MODES, choices=CACHE_MODES, help="programs take the modes in turn"
     )
     parser.add_argument("--debug", action="store_true", help="also debug each run once it has ended")
+    parser.add_argument("--sagas", action="store_true", help="give all steps undo=, and roll each run back")
     options = parser.parse_args()
-    sys.exit(
-        play_cases(options, partial(make_trial, DebuggedTrial if options.debug else Trial, options.cache))
-    )
+    kind = DebuggedTrial if options.debug else SagaTrial if options.sagas else Trial
+    sys.exit(play_cases(options, partial(make_trial, kind, options.cache)))

@@ -26,7 +26,7 @@ LEAVES = {
             return type(error), error.errno, error.filename, repr(error.__cause__)""",
     "asyncio.sleep": "await asyncio.sleep(MS)\nreturn await step(at)",
     "task.progress": "value = await step(at)\nawait task.progress(50)\nreturn value",
-    "task.map": "return await task.map(work, [f'{at}{i}.' for i in range(3)], concurrency=2)",
+    "task.map": "return await task.map(mapped(), [f'{at}{i}.' for i in range(3)], concurrency=2)",
     "task.sleep": "await task.sleep(hours(at))\nreturn await step(at)",
     "task.call": "return own(at, await task.call('child', at))",
     "signal": "return own(at, (await task.wait_for_signal(at)).payload)",
@@ -258,7 +258,7 @@ PLAIN_LEAVES = {
         except ValueError as error:
             return error.args""",
     "task.progress": "value = step(at)\ntask.progress(50)\nreturn value",
-    "task.map": "return task.map(work, [f'{at}{i}.' for i in range(3)], concurrency=2)",
+    "task.map": "return task.map(mapped(), [f'{at}{i}.' for i in range(3)], concurrency=2)",
     "task.sleep": "task.sleep(hours(at))\nreturn step(at)",
     "task.call": "return own(at, task.call('child', at))",
     "signal": "return own(at, task.wait_for_signal(at).payload)",

@@ -15,6 +15,8 @@ from tests.campaigns.reruns.constructs import (
 )
 
 DISTURBANCES = ("nothing", "crash", "crash", "fresh workers", "deployments", "late workers", "retry")
+FORMS = ("named", "named", "declared", "undo")
+"""How a program writes its steps. With "declared", each deployment switches to or from ``task.step``."""
 
 
 @dataclasses.dataclass
@@ -29,10 +31,12 @@ class Program:
     is_rolled_back: bool
     timed: frozenset[str]
     """The functions whose values depend on timing."""
+    form: str
 
     def __str__(self):
         ending = "a rollback" if self.is_rolled_back else "a signal"
-        return f"program {self.seed}: {self.disturbance} at step {self.at_step}, then {ending}\n{self.source}"
+        story = f"{self.disturbance} at step {self.at_step}, then {ending}"
+        return f"program {self.seed} with {self.form} steps: {story}\n{self.source}"
 
 
 def generate(seed, number):
@@ -70,4 +74,5 @@ def generate(seed, number):
         at_step=chance.randint(1, len(functions) + 1),
         is_rolled_back=chance.random() < 0.2,
         timed=frozenset(timed),
+        form=chance.choice(FORMS),
     )

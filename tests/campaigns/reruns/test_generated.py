@@ -6,6 +6,7 @@ import pytest
 
 from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
+from tests.campaigns.reruns.sagas import SagaTrial
 from tests.campaigns.reruns.trial import Trial
 from tests.support.caches import CACHE_MODES
 from tests.support.simulations import on
@@ -41,6 +42,12 @@ async def test_a_handler_sees_the_same_in_every_run_on_every_store(sim_backend, 
 async def test_debug_ends_as_the_run_did(number):
     program = generate(3, number)
     assert await DebuggedTrial(program).play() == [], str(program)
+
+
+@pytest.mark.parametrize("number", range(24))
+async def test_a_rollback_undoes_every_step_with_undo(number):
+    program = generate(4, number)
+    assert await SagaTrial(program).play() == [], str(program)
 
 
 TIMEOUT_AFTER_A_FAILED_GROUP = """

@@ -3,6 +3,8 @@
 A value counts once the code behind it has begun a step. So the mere interleaving of independent branches is
 not compared, and a step that a crash cuts off may run again. The values that do not depend on timing are
 also compared with those of a run on plain asyncio.
+
+A rollback must undo each try of a step with ``undo=`` once, unless that try has raised or lost their worker.
 """
 
 import asyncio
@@ -24,10 +26,11 @@ from decimal import Decimal
 
 import anyio
 
-from flowfabric import FlowFabric, SyncTask, Task, errors
-from flowfabric.contracts import ExplainExecutionArgs
-from flowfabric.reruns.branches import current_branch
+from flowfabric import FlowFabric, SyncTask, Task, errors, step
+from flowfabric.contracts import ExplainExecutionArgs, ReadJournalArgs
+from flowfabric.reruns.branches import current_branch, is_inside_step
 from flowfabric.testing import simulate
+from flowfabric.testing.simulation.crashes import current_worker
 from tests.campaigns.reruns.reference import ASYNCIO, TrivialSyncTask, TrivialTask
 from tests.support.caches import cache_options
 
@@ -77,7 +80,10 @@ class Trial:
         self.before_outage = None
         self.returned = set()
         """The steps whose results the handler has had."""
-        self.begun = self.moves = self.runs = 0
+        self.begun = self.moves = self.runs = self.deployments = 0
+        self.effects = {}
+        """For each try of a step with ``undo=``, how often it was undone, or why it need not be."""
+        self.counting = threading.Lock()
         self.is_last_run = False
         self.undone, self.acquired, self.released = [], set(), []
         self.kept = []
@@ -134,6 +140,24 @@ class Trial:
         if view.public_state not in ("completed", "cancelled"):
             why = await self.sim.engine.execute(ExplainExecutionArgs(execution_id=run.execution_id))
             self.faults.append(f"it is {view.public_state}: {view.failure_reason or why.sentence}")
+        await self.judge_effects(run, is_rolled_back=view.public_state == "cancelled")
+
+    async def judge_effects(self, run, *, is_rolled_back):
+        journal = await self.sim.engine.execute(ReadJournalArgs(execution_id=run.execution_id))
+        recorded = b"".join(entry.value or b"" for entry in journal.entries)
+        for effect, undone in self.effects.items():
+            is_excused = type(undone) is str and f'"{effect}"'.encode() not in recorded
+            if undone != is_rolled_back and not is_excused and (is_rolled_back or type(undone) is int):
+                self.faults.append(f"the effect {effect} was undone {undone} times")
+
+    def step_begins(self, number):
+        """Do nothing. Any thread may call this."""
+
+    def lose_worker(self):
+        """Excuse the tries whose results the handler has not had, unless they turn out to be recorded."""
+        for effect, undone in list(self.effects.items()):
+            if undone == 0 and effect.split("#")[0] not in self.returned:
+                self.effects[effect] = "lost their worker"
 
     async def disturb(self, run):
         """Answer one wait after the other, and let time pass, until the handler is at its last wait."""
@@ -144,6 +168,7 @@ class Trial:
             if self.program.disturbance == "fresh workers":
                 await sim.crash()
             elif self.program.disturbance == "deployments":  # the same code, taken for another release
+                self.deployments += 1
                 await sim.deploy(self.app())
             if asked:
                 name = chance.choice(asked)
@@ -227,7 +252,7 @@ class Trial:
         """The globals of one run of the program."""
         self.runs += 1
         run = HandlerRun(self, task)
-        used = ("watched", "own", "build_on", "keep", "hours")
+        used = ("watched", "own", "build_on", "keep", "hours", "mapped")
         names = {**LIBRARIES, "task": task, **{name: getattr(run, name) for name in used}}
         names["step"], names["work"] = (
             (run.plain_step, run.plain_work) if self.program.is_plain else (run.step, run.work)
@@ -247,6 +272,7 @@ class HandlerRun:
 
     def __init__(self, trial, task):
         self.trial, self.task, self.number, self.seen = trial, task, trial.runs, {}
+        self.is_switched = trial.deployments % 2
 
     def see(self, key, value):
         trial = self.trial
@@ -283,14 +309,59 @@ class HandlerRun:
     def hours(self, at):
         return random.Random(self.trial.program.seed + at).randint(1, 3) * HOUR
 
+    def declared(self):
+        """Return the declared step that this run calls here, or None if it uses ``task.step``."""
+        program = self.trial.program
+        if program.form == "named" or (program.form == "declared" and self.is_switched):
+            return None
+        if program.form == "undo" and not is_inside_step():
+            return self.plain_booking if program.is_plain else self.booking
+        return self.plain_declared_work if program.is_plain else self.declared_work
+
+    def mapped(self):
+        """Return the function for ``task.map``. A ``def`` runs in threads, also in an async handler."""
+        program = self.trial.program
+        if program.form == "named":
+            return self.plain_work if program.is_plain else self.work
+        in_threads = program.is_plain or (program.at_step % 2 and not isinstance(self.task, TrivialTask))
+        if program.form == "undo" and not is_inside_step():
+            return self.plain_booking if in_threads else self.booking
+        return self.plain_declared_work if in_threads else self.declared_work
+
+    def undo(self, result, at, **_):
+        undone = self.trial.effects[self.own(at, result)]
+        self.trial.effects[result] = undone + 1 if type(undone) is int else 1
+
+    @step(name="work")
+    async def declared_work(self, at, **options) -> str:
+        return await self.work(at, **options)
+
+    @step(name="work")
+    def plain_declared_work(self, at, **options) -> str:
+        return self.plain_work(at, **options)
+
+    @step(name="work", undo=undo)
+    async def booking(self, at, **options) -> str:
+        return await self.work(at, has_undo=True, **options)
+
+    @step(name="work", undo=undo)
+    def plain_booking(self, at, **options) -> str:
+        return self.plain_work(at, has_undo=True, **options)
+
     async def step(self, at, **options):
         with self.noting_failure(at):
-            value = await self.task.step("work", self.work, at, **options)
+            declared = self.declared()
+            value = await (
+                declared(at, **options) if declared else self.task.step("work", self.work, at, **options)
+            )
         return self.returned(at, value)
 
     def plain_step(self, at, name="work", **options):
         with self.noting_failure(at):
-            value = self.task.step(name, self.plain_work, at, **options)
+            if (declared := self.declared()) and name == "work":
+                value = declared(at, **options)
+            else:
+                value = self.task.step(name, declared or self.plain_work, at, **options)
         return self.returned(at, value)
 
     @contextmanager
@@ -305,42 +376,50 @@ class HandlerRun:
         self.trial.returned.add(value.split("#")[0])
         return self.see(f"{at} step", self.own(at, value))
 
-    async def work(self, at, fails=None, cleanup=False, noise=None, client=None) -> str:
-        number, chance = self.begin(at)
+    async def work(self, at, *, fails=None, cleanup=False, noise=None, client=None, has_undo=False) -> str:
+        number, chance = self.begin(at, has_undo)
         try:
             await asyncio.sleep(chance.choice([0, 0, 1, 3, 6, 10, 20]) / 1000)
         finally:
             if cleanup:
                 await asyncio.sleep(0.004)
         if self.is_disturbed(number, "crash"):
+            self.trial.lose_worker()
             await self.trial.sim.crash()
         return self.end(at, number, chance, fails)
 
-    def plain_work(self, at, fails=None) -> str:
-        number, chance = self.begin(at)
+    def plain_work(self, at, fails=None, has_undo=False) -> str:
+        number, chance = self.begin(at, has_undo)
         time.sleep(chance.choice([0, 0, 1, 3, 6, 10, 20]) / 1000)
         if self.is_disturbed(number, "crash"):
             killed = threading.Event()
-            self.trial.loop.call_soon_threadsafe(lambda: (self.trial.sim._kill(), killed.set()))
+            trial = self.trial
+            trial.loop.call_soon_threadsafe(lambda: (trial.sim._kill(), trial.lose_worker(), killed.set()))
             killed.wait()
         return self.end(at, number, chance, fails)
 
-    def begin(self, at):
+    def begin(self, at, has_undo):
         trial = self.trial
         trial.moves += 1
-        trial.begun += 1
+        with trial.counting:
+            number = trial.begun = trial.begun + 1
+            if has_undo:
+                trial.effects[f"{at}#{number}"] = "lost their worker" if current_worker_is_dead() else 0
         if at in trial.returned or f"{at} step" in trial.binding:
             trial.faults.append(f"step {at} began again in run {self.number}")
         elif trial.is_last_run:
             trial.faults.append(f"step {at} began in the last run")
         trial.binding.update(behind.get())
-        return trial.begun, random.Random(trial.program.seed + at)
+        trial.step_begins(number)
+        return number, random.Random(trial.program.seed + at)
 
     def is_disturbed(self, number, how):
         program = self.trial.program
         return (number, how) == (program.at_step, program.disturbance) and not self.trial.is_last_run
 
     def end(self, at, number, chance, fails):
+        if (fails or self.is_disturbed(number, "retry")) and f"{at}#{number}" in self.trial.effects:
+            self.trial.effects[f"{at}#{number}"] = "raised"
         if self.is_disturbed(number, "retry"):
             self.trial.before_outage = dict(self.trial.binding)
             raise Outage
@@ -354,6 +433,11 @@ class HandlerRun:
             ]
             raise chance.choice(typed) from KeyError(number)
         return f"{at}#{number}"
+
+
+def current_worker_is_dead():
+    """A thread may begin its step just after the crash."""
+    return (worker := current_worker.get()) is not None and worker.is_dead
 
 
 LIBRARIES = {

@@ -1,0 +1,58 @@
+"""Rolling back a generated handler whose steps all have ``undo=``, also from the middle of a step."""
+
+import asyncio
+import contextvars
+import random
+from collections import Counter
+from dataclasses import replace
+
+from tests.campaigns.reruns.trial import Trial
+
+ENDINGS = ("cancelled at its end", "cancelled in a step", "failed in a step")
+
+
+class SagaTrial(Trial):
+    """A trial that ends in a rollback. A run that is cancelled in a step meets its disturbance too."""
+
+    def __init__(self, program, cache="off"):
+        chance = random.Random(f"{program.seed} saga")
+        self.ending, self.cancelled_at = chance.choice(ENDINGS), chance.randint(1, program.at_step + 2)
+        fails = self.ending == "failed in a step"
+        disturbance = "retry" if fails else program.disturbance
+        super().__init__(replace(program, form="undo", is_rolled_back=True, disturbance=disturbance), cache)
+        self.retries = 0 if fails else self.retries
+        self.counts, self.cancelling = Counter(), None
+
+    def __str__(self):
+        return f"{super().__str__()}{self.ending}, or in step {self.cancelled_at}\n"
+
+    async def disturb(self, run):
+        self.run, self.outside = run, contextvars.copy_context()
+        await super().disturb(run)
+        if self.cancelling is not None:
+            await self.cancelling
+            await self.sim.advance(3_600)
+
+    def step_begins(self, number):
+        def cancel():
+            self.cancelling = asyncio.create_task(self.run.cancel())
+
+        if self.ending == "cancelled in a step" and number == self.cancelled_at:
+            self.loop.call_soon_threadsafe(cancel, context=self.outside)
+
+    async def compare_with_plain_asyncio(self):
+        """A run that is stopped on its way has other values."""
+
+    async def judge(self, run):
+        view = await run.view()
+        if view.public_state not in ("cancelled", "failed") or view.failure_category == "rollback_failed":
+            self.faults.append(f"it is {view.public_state}: {view.failure_reason or await run.explain()}")
+        await self.judge_effects(run, is_rolled_back=True)
+        self.counts[f"runs {view.public_state}"] += 1
+        self.counts["undone tries whose result the handler never got"] += sum(
+            undone == 1 and effect.split("#")[0] not in self.returned
+            for effect, undone in self.effects.items()
+        )
+        self.counts.update(
+            f"tries that {'were undone' if one == 1 else one}" for one in self.effects.values()
+        )
