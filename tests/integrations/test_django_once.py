@@ -16,7 +16,7 @@ from django.db import IntegrityError, connection, connections, transaction
 from django.test import TestCase
 from psycopg import IsolationLevel
 
-from flowfabric import RunFailed, SyncTask, Task, sync
+from flowfabric import RunFailed, SyncTask, Task, step, sync
 from flowfabric.codec import Encrypt
 from flowfabric.integrations.django import once
 from flowfabric.testing import crash_at_each_step, simulate
@@ -313,3 +313,22 @@ def test_the_functions_path_and_role_do_not_affect_the_key(ff, setting):
     with simulate(ff):
         assert ff.submit(checkout).result() == 1
     assert counts() == (1, 1)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_declared_step_commits_once_and_is_undone_after_any_crash(ff, is_async):
+    def refund(payment: tuple[int, date], task) -> None:
+        execute(f"DELETE FROM once_payments WHERE id = {payment[0]}")  # noqa: S608 - a number
+
+    @step(undo=refund)
+    def charge(task) -> tuple[int, date]:
+        return once(task, pay)()
+
+    def in_thread(task: SyncTask) -> None:
+        raise ValueError(charge(task))
+
+    async def in_loop(task: Task) -> None:
+        raise ValueError(await task.step(charge, task))
+
+    for number, crash in enumerate(crash_at_each_step(ff, ff.handler(in_loop if is_async else in_thread)), 1):
+        assert (f"({number}, datetime" in str(crash.result), counts()) == (True, (0, number)), crash

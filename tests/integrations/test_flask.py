@@ -9,7 +9,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import make_url
 
 import flowfabric
-from flowfabric import Depends, SyncTask, Task
+from flowfabric import Depends, SyncTask, Task, step
 from flowfabric.errors import UnusableConnection
 from flowfabric.integrations.flask import init_app
 from flowfabric.integrations.sqlalchemy import once, step_table, within
@@ -62,6 +62,10 @@ class Sessions:
         await asyncio.sleep(0)
         self.use()
 
+    @step(undo=lambda self, *_: self.use())
+    def use_declared(self, item=None):
+        self.use()
+
     def assert_separate_and_closed(self, count):
         assert len(self.seen) == len(set(self.seen)) == count
         assert not any(session.in_transaction() for session in self.seen)
@@ -75,6 +79,8 @@ CALLS = {
     "timeout": (1, lambda task, s: task.with_options(timeout=60).step("use", s.use)),
     "to_thread": (1, lambda task, s: task.step("use", asyncio.to_thread, s.use, item=1)),
     "compensation": (1, lambda task, s: task.on_end("use", s.use)),
+    "declared": (1, lambda task, s: task.step(s.use_declared)),
+    "declared map": (3, lambda task, s: task.map(s.use_declared, [1, 2, 3])),
     "wait": (1, lambda task, s: task.sleep(3_600)),
 }
 SYNC_CALLS = CALLS | {
@@ -125,6 +131,27 @@ def test_a_rollback_has_contexts(ff, app):
         ff.submit(work).wait()
     in_compensation.assert_separate_and_closed(1)
     assert in_compensation.seen[0] not in in_handler.seen
+
+
+def test_a_declared_step_and_its_undo_write_through_sessions_of_their_own(ff, app):
+    def remove(row_id: int) -> None:
+        db.session.delete(db.session.get(FlaskRow, row_id))
+        db.session.commit()
+
+    @step(undo=remove)
+    def insert() -> int:
+        db.session.add(row := FlaskRow())
+        db.session.commit()
+        return row.id
+
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        raise ValueError(f"row {insert()}")
+
+    with simulate(ff):
+        assert "row 1" in ff.submit(work).wait().failure_reason
+    with app.app_context():
+        assert FlaskRow.query.count() == 0
 
 
 def test_a_simulation_may_follow_a_first_use(ff, app):
