@@ -1,10 +1,13 @@
 """The cases that need release 6: shielded steps, templates, places, and compensations of earlier attempts."""
 
+import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 
-from flowfabric import Task, Template
+import flowfabric
+from flowfabric import SyncTask, Task, Template
 from flowfabric.contracts import ReadLockArgs
-from tests.project.compat.cases.base import HALTED, Case, handler, same
+from tests.project.compat.cases.base import HALTED, Case, handler, same, soon
 
 
 class CancelledInShield(Case):
@@ -14,6 +17,65 @@ class CancelledInShield(Case):
     async def main(self, task: Task) -> None:
         await task.on_rollback("free", self.do, f"free {await task.step('room', self.do, 'room')}")
         await task.with_options(shield=True).step("flight", self.halt)
+        await task.wait_for_signal("never")
+
+    async def resume(self):
+        await self.run().cancel()
+
+
+class DeclaredSteps(Case):
+    """A version with ``@step`` declares the steps, and any other uses ``task.step`` and ``on_rollback``."""
+
+    end, effects = "cancelled", ("seat", "room", "car", "free car", "free room", "free seat")
+
+    def book(self, what: str) -> str:
+        if what == "taken":
+            raise LookupError(what)
+        return self.do(what)
+
+    def free(self, booked: str, _what: str) -> None:
+        self.do(f"free {booked}")
+
+    def declared(self):
+        return flowfabric.step(undo=flowfabric.step(self.free))(self.book)
+
+    @handler(strict=True)
+    def main(self, task: SyncTask) -> None:
+        def reserve(what):
+            if hasattr(flowfabric, "step"):
+                self.declared()(what)
+            else:
+                task.on_rollback("free", self.free, task.step("book", self.book, what), what)
+
+        for what in ("seat", "taken", "room"):
+            with suppress(LookupError):
+                reserve(what)
+        task.wait_for_signal("go")
+        reserve("car")
+        task.wait_for_signal("never")
+
+    async def resume(self):
+        async def has_car():
+            return len(await self.run().steps()) == 3
+
+        await self.run().signal("go")
+        await soon("the third booking", has_car, True)
+        await self.run().cancel()
+
+
+class DeclaredStepsInBranches(Case):
+    end, effects = "cancelled", {"seat", "room", "free seat", "free room"}
+    book, free, declared = DeclaredSteps.book, DeclaredSteps.free, DeclaredSteps.declared
+
+    @handler(strict=True)
+    async def main(self, task: Task) -> None:
+        async def reserve(what):
+            if hasattr(flowfabric, "step"):
+                await task.step(self.declared(), what)
+            else:
+                await task.on_rollback("free", self.free, await task.step("book", self.book, what), what)
+
+        await asyncio.gather(reserve("seat"), reserve("room"))
         await task.wait_for_signal("never")
 
     async def resume(self):
