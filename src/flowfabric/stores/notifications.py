@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from flowfabric.core.indexes import ELIGIBLE, LANES
+from flowfabric.core.indexes import ELIGIBLE, LANES, SEPARATOR, WORKER_LEASES
 from flowfabric.core.records import Execution, Payload
 from flowfabric.stores.base import SMALL_BYTES_MAX
 from flowfabric.stores.topics import topic_digest, topic_digests, topics_of_commit
@@ -44,6 +44,7 @@ A single count proves nothing, because the notices of the latest commits may sti
 """
 UNKNOWN: Final = "*"
 
+_LEASES_OF: Final = "leases/"
 _DIGESTS: Final = r"[0-9a-f]*"
 _NOTICE: Final = re.compile(rf"[0-9a-f]*;([0-9]{{1,9}});([^;]*);({_DIGESTS});(\*|{_DIGESTS})")
 _ARRIVAL: Final = re.compile(
@@ -190,7 +191,11 @@ class Notices:
 
 def notice_of(commit: Commit) -> Notice:
     """Return the notice that announces a commit."""
-    return Notice(1, _arrivals_of(commit), taken_by(commit), digests_of(topics_of_commit(commit)))
+    topics = topics_of_commit(commit)
+    for index, scope, _, _ in (*commit.rows_added, *commit.rows_removed):
+        if index == WORKER_LEASES:
+            topics.add(_LEASES_OF + scope)
+    return Notice(1, _arrivals_of(commit), taken_by(commit), digests_of(topics))
 
 
 def taken_by(commit: Commit) -> AbstractSet[int]:
@@ -234,6 +239,11 @@ def queue_digest(scope: str) -> str:
 def worker_digest(worker_instance_id: str) -> str:
     """Return the digest that stands for a worker in notices."""
     return hashlib.blake2s(worker_instance_id.encode(), digest_size=4).hexdigest()
+
+
+def lease_holder_digest(namespace: str, worker_instance_id: str) -> int:
+    """Return the digest that is among a notice's topics if one of a worker's leases has changed."""
+    return topic_digest(f"{_LEASES_OF}{namespace}{SEPARATOR}{worker_instance_id}")
 
 
 def _arrivals_of(commit: Commit) -> dict[int, Arrival] | None:

@@ -94,6 +94,37 @@ async def test_a_job_passes_from_a_full_and_a_dead_worker_to_an_idle_worker(flee
     assert rankings[0] == rankings[1] == [full.hired.instance_id, "dead", idle.hired.instance_id]
 
 
+@pytest.mark.parametrize(
+    ("kind", "is_remote"),
+    [*((kind, False) for kind in STORES), pytest.param("sqlite", True, marks=pytest.mark.server)],
+)
+async def test_a_full_worker_loses_its_turn_until_its_run_ends(fleet, monkeypatch, is_remote):
+    client = await fleet.app()
+    url = await fleet.serve(client) if is_remote else None
+    full = await hire(fleet, url, concurrency=1)
+    await client.submit("job", -1)
+    await until(lambda: fleet.ran)
+    idle = await hire(fleet, url)
+    planner = client if is_remote else idle
+    await knows(planner, 2)
+    rank(monkeypatch, full.hired.instance_id, idle.hired.instance_id)
+    if is_remote:
+        await until(lambda: sum(bool(one.remote_worker) for one in fleet.parked) == 2)
+
+    async def is_skipped():  # A read of the queue may find a job before its turns begin.
+        await (await client.submit("job", 1)).result(PATIENCE_S)
+        return planner.engine.turns._missed._skipped_until
+
+    await until(is_skipped)
+    monkeypatch.setattr(roster, "TURN_MS", NEVER)
+    await (await client.submit("job", 2)).result(PATIENCE_S)
+    assert fleet.ran[-1] == (2, idle)
+    fleet.may_end.set()
+    await until(lambda: not planner.engine.turns._missed._skipped_until)
+    await (await client.submit("job", 3)).result(PATIENCE_S)
+    assert fleet.ran[-1] == (3, full)
+
+
 @pytest.mark.central
 async def test_a_worker_with_a_spare_slot_that_reads_its_queue_waits_for_its_turn(fleet, monkeypatch):
     monkeypatch.setattr(roster, "TURN_MS", NEVER)

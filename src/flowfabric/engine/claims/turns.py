@@ -2,7 +2,8 @@
 
 The first worker in the roster's order is woken at once, and each of the others after a delay, unless a notice
 has reported by then that the execution was taken. A worker that finds the execution earlier, by reading
-its queues, waits for its turn only if it has a slot to spare. Workers of the committing process never wait.
+its queues, waits for its turn only if it has a slot to spare. Workers of the committing process never wait,
+and nobody waits for a worker that has missed its turn (see ``missed_turns``).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from flowfabric import errors
 from flowfabric.core.indexes import SEPARATOR, eligible_scope
 from flowfabric.core.records import Execution, key_for
 from flowfabric.core.topics import REGISTRY
+from flowfabric.engine.claims.missed_turns import MissedTurns
 from flowfabric.engine.claims.roster import REMEMBERED_MAX, Roster, delay_ms
 from flowfabric.engine.notifications.topics import CLAIMABLE, REMOTE_WORKERS
 from flowfabric.stores.base import ROWS_RESERVED_MS
@@ -60,6 +62,7 @@ class Turns:
     def reset(self) -> None:
         """Discard all state, since the engine may now run in another event loop or process."""
         self.roster = Roster(self._store)
+        self._missed = MissedTurns()
         self._waiting: dict[int, list[Turn]] = {}
         """The turns that have not started, by the digest of the execution's queue row."""
         self._scopes: dict[str, str] = {}
@@ -81,18 +84,20 @@ class Turns:
     def note_foreign(self, notice: Notice) -> None:
         """Schedule the work that other processes have announced."""
         self._has_rivals |= bool(notice.taken)
-        self._note_registry(notice)
+        self._note_workers(notice)
         self._foreign = notice if self._foreign is None else self._foreign.merge(notice)
         self._changed.set()
 
     def note_commit(self, commit: Commit) -> None:
         """Cancel the turns for work that this engine has taken, and schedule new work for remote workers."""
         if self._notifier.subscribers(REMOTE_WORKERS):
-            self._note_registry(notice := notice_of(commit))
+            self._note_workers(notice := notice_of(commit))
             self._own = self._own.merge(notice)
             self._changed.set()
-        elif self._waiting:
-            self._cancel(taken_by(commit))
+        elif self._waiting or self._missed.offers:
+            self._cancel(taken := taken_by(commit))
+            if not self._missed.offers.keys().isdisjoint(taken):
+                self._missed.note(notice_of(commit), time.monotonic())
 
     def is_early(self, candidate: Candidate) -> bool:
         """Return whether this process's workers are still waiting for their turn to try an execution."""
@@ -123,7 +128,7 @@ class Turns:
         for notice, is_foreign in ((own, False), (foreign or NO_CHANGE, True)):
             self._cancel(notice.taken)
             for row, arrival in (notice.work or {}).items():
-                self._waiting[row] = await self._turns_for(arrival, is_foreign=is_foreign)
+                self._waiting[row] = await self._turns_for(row, arrival, is_foreign=is_foreign)
         due = self._pop_due()
         if own.work is None:
             self._notifier.publish([REMOTE_WORKERS])
@@ -140,7 +145,7 @@ class Turns:
             else:
                 self._notifier.publish_work(rows)
 
-    async def _turns_for(self, arrival: Arrival, *, is_foreign: bool) -> list[Turn]:
+    async def _turns_for(self, row: int, arrival: Arrival, *, is_foreign: bool) -> list[Turn]:
         """Return the turns of the workers that wait in this process for an execution."""
         now, local = time.monotonic(), self._notifier.workers if is_foreign else {}
         remote = self._notifier.subscribers(REMOTE_WORKERS)
@@ -152,7 +157,10 @@ class Turns:
         namespace = scope.partition(SEPARATOR)[0]
         ranking = await self.roster.rank_for_execution(arrival.execution_id, scope, arrival.cached_by)
         registered = await self.roster.workers(namespace)
-        ranks = {worker: rank for rank, worker in enumerate(ranking)}
+        if arrival.cached_by:  # The claim rule gives that worker a head start, even if it is full.
+            ranks = {worker: rank for rank, worker in enumerate(ranking)}
+        else:
+            ranks = self._missed.offer(row, namespace, ranking, now)
         waiters: list[tuple[int, Subscription | None]] = [
             (ranks.get(waiter.remote_worker, 0), waiter)
             for waiter in remote
@@ -202,7 +210,8 @@ class Turns:
         for row in rows:
             self._waiting.pop(row, None)
 
-    def _note_registry(self, notice: Notice) -> None:
+    def _note_workers(self, notice: Notice) -> None:
+        self._missed.note(notice, time.monotonic())
         if notice.topics is not None and _REGISTRY in notice.topics:
             self.roster.invalidate()
 
