@@ -12,7 +12,7 @@ from uuid import UUID
 from flowfabric.client.cron import Cron, Every, timing_of
 from flowfabric.client.flows import Flow
 from flowfabric.contracts.ids import LaneId, Name, Version
-from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX
+from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX, STAY_MS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy
 from flowfabric.handlers.carried import Carrier
@@ -21,7 +21,7 @@ from flowfabric.handlers.interactive import clear_types_at_each_cell, is_interac
 from flowfabric.handlers.key_functions import is_computed, lock_name, require_places
 from flowfabric.handlers.overlap import OverlapOption, overlap_policy
 from flowfabric.handlers.templates import Template
-from flowfabric.util.arguments import refusal, require, require_known
+from flowfabric.util.arguments import milliseconds, refusal, require, require_known
 from flowfabric.util.constants import DEFAULT_LANE
 
 if TYPE_CHECKING:
@@ -121,6 +121,13 @@ class HandlerOptions(TypedDict, total=False):
     """Whether the handler's log records are stored with its runs. Defaults to the app's setting."""
     strict: bool | None
     """Whether a run is held back if this handler breaks the contract. Defaults to the app's setting."""
+    stay: timedelta | float | None
+    """The longest ``task.sleep``, of at most two seconds, that a run spends on its worker if a slot is free.
+
+    That makes polling loops cheaper. But the run is ``active`` meanwhile, goes on for up to two seconds in a
+    paused lane, and waits out its lease if the worker is killed. A run with a quota, a lock or a ``timeout``
+    never stays.
+    """
 
 
 _DEFAULTS: Final[Mapping[str, Any]] = {
@@ -211,6 +218,8 @@ class HandlerRegistry(Registering, Carrier):
         require(strict, bool | None, "strict", "True, False or None")
         require(resident, bool | None, "resident", "True, False or None")
         require(store_logs, bool | None, "store_logs", "True, False or None")
+        if (stay_ms := milliseconds(stay := values.pop("stay"), "stay") or 0) > STAY_MS_MAX:
+            raise refusal("stay", stay, f"seconds or a timedelta, at most {STAY_MS_MAX // 1_000} seconds")
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number of at least 1")
@@ -266,6 +275,7 @@ class HandlerRegistry(Registering, Carrier):
                 lock=lock,
                 places=places or 1,
                 overlap=overlap,
+                stay_ms=stay_ms,
             )
             handler.is_interactive = may_replace
             if earlier is not None:

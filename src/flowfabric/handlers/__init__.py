@@ -139,6 +139,7 @@ class Handler(Generic[P, R]):
         strict: bool | None = None,
         give_up_on: tuple[str | type[Exception], ...] = (),
         places: int = 1,
+        stay_ms: int = 0,
     ) -> None:
         self.function = function
         self.origin = origin_of(function)
@@ -150,7 +151,7 @@ class Handler(Generic[P, R]):
         self.quota_key = quota_key
         self.schedule = schedule
         self.process = process
-        self.resident = resident
+        self.resident, self.stay_ms = resident, stay_ms
         self.store_logs = store_logs
         self.strict = strict
         self.give_up_on = give_up_on

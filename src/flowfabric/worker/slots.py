@@ -60,6 +60,11 @@ class Slots:
         """The number of additional handlers that may start."""
         return self._size - self.taken - self._claiming - len(self._returning)
 
+    @property
+    def is_full(self) -> bool:
+        """Whether handlers use or wait for every slot. Claims in progress do not count."""
+        return self.taken + len(self._returning) >= self._size
+
     @contextmanager
     def claiming(self, count: int) -> Iterator[None]:
         """Reserve slots for the executions that are claimed and started in this block."""

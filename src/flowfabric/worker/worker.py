@@ -26,6 +26,7 @@ from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.journal.journal_formats import ALL_FORMATS
 from flowfabric.core.payloads.coded_payloads import CODED
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
+from flowfabric.core.topics import execution_topic
 from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.ids import new_uuid4
@@ -35,6 +36,7 @@ from flowfabric.reruns.lifetimes.unwinding import AWAITED_S
 from flowfabric.settings import address
 from flowfabric.task.leases.lease import Lease, Stop
 from flowfabric.task.leases.outages import Outage
+from flowfabric.task.leases.stay import Stay, may_stay
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.util import constants
 from flowfabric.util.forks import default_signals_in_children
@@ -195,6 +197,7 @@ class Worker:
         self._handlers = handlers
         self._served = dict(handlers)
         """The handlers that the claims and the registration describe."""
+        self._stays = _stays_of(handlers)
         self._follows_lanes = follows_lanes
         self._kinds = frozenset(handlers) or NO_KINDS
         self._watches_timeouts = True
@@ -318,8 +321,12 @@ class Worker:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any handler is running, not counting those that are waiting for other runs."""
-        return self._slots.taken > self._slots.lingering
+        """Whether any handler is running, not counting those that sleep or are waiting for other runs."""
+        idle = self._slots.lingering
+        if self._stays:
+            running = list(self._running.values())
+            idle += sum(slot.is_in_use for lease, slot in running if lease.stay and lease.stay.is_asleep)
+        return self._slots.taken > idle
 
     @property
     def lingering_threads(self) -> int:
@@ -342,6 +349,7 @@ class Worker:
         self.deadline.apply()
         self._stopping.set()
         self._wake.set()
+        self._end_stays()
 
     async def run(self) -> None:
         """Claim and handle runs until ``stop`` is called or a limit is reached, then drain.
@@ -589,6 +597,8 @@ class Worker:
             if is_stopping:
                 lease.stop(Stop.HAND_OVER)
             lease.watches_timeout = self._watches_timeouts
+            if self._stays and (sleep_ms := self._stays.get(lease.claim.execution_kind)):
+                self._allow_stay(lease, sleep_ms)
             slot = self._slots.take()
             if needs_process := lease.claim.execution_kind in self._claim_args.process_kinds:
                 self._processes.reserve(lease)
@@ -598,6 +608,21 @@ class Worker:
             task.add_done_callback(self._finished)
             if needs_process:
                 task.add_done_callback(lambda _, lease=lease: self._processes.release(lease))  # type: ignore[misc]
+        if self._stays and leases and not self._has_room():
+            self._end_stays()
+
+    def _allow_stay(self, lease: Lease, sleep_ms: int) -> None:
+        if may_stay(lease.claim):
+            lease.stay = Stay(lease.claim, sleep_ms, self._has_room, has_real_clock=self._watches_timeouts)
+
+    def _has_room(self) -> bool:
+        """Return whether a sleeping handler may keep its slot, because other work could still start."""
+        return not (self._slots.is_full or self._claim_obstacle())
+
+    def _end_stays(self) -> None:
+        """Wake the handlers that sleep on this worker, so that they see that it has no room for them."""
+        staying = [lease.claim.execution_id for lease, _ in self._running.values() if lease.stay]
+        self._engine.notifier.publish(map(execution_topic, staying))
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
         """Forget a run whose task is about to return, which saves its done callback a turn of the loop."""
@@ -681,7 +706,7 @@ class Worker:
     def _refresh_handlers(self) -> None:
         """Serve the handlers that were registered or replaced after this worker was created."""
         before, self._served = self._served, dict(self._handlers)
-        self._kinds = frozenset(self._served)
+        self._kinds, self._stays = frozenset(self._served), _stays_of(self._served)
         replaced = {
             kind
             for kind, handler in self._served.items()
@@ -726,6 +751,11 @@ class Worker:
             host=socket.gethostname(),
             pid=os.getpid(),
         )
+
+
+def _stays_of(handlers: Mapping[str, Handler[..., Any]]) -> dict[str, int]:
+    """Return the option ``stay``, in milliseconds, of the handlers that have it."""
+    return {kind: handler.stay_ms for kind, handler in handlers.items() if handler.stay_ms}
 
 
 def _within_processes(claim: ClaimBatchArgs, free: int) -> ClaimBatchArgs:

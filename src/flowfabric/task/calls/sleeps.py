@@ -28,16 +28,20 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str, *, until_ms: int 
         repetition=Repetition.HARMLESS,
     )
     async with journal.call(journal_key) as call:
-        entry = journal.find(journal_key, Role.SLEEP)
+        entry, is_short = journal.find(journal_key, Role.SLEEP), False
         if entry is None:
             await runtime.begin(is_wait=True)
-            now = await journal.now()
+            stay = None if call.branch.is_in_step else runtime.leased.lease.stay
+            now = await (journal.now() if stay is None else stay.start_of_sleep(journal, duration_ms))
             wake_at = now + duration_ms if until_ms is None else max(now, until_ms)
+            is_short = stay is not None and wake_at > now and stay.admit(now, wake_at)
             # A journal of an earlier format may be on an earlier server, which would not record the sleep.
             may_share_commit = wake_at > now and journal.claim.journal_format >= FORMAT_4
             if may_share_commit and call.is_alone and not call.branch.is_in_step:
                 # Nothing else is running, so the commit that releases the lease can record the sleep.
-                await runtime.waits.until_over(Wait(wake_at=wake_at, sleep_key=journal_key))
+                await runtime.waits.until_over(
+                    Wait(wake_at=wake_at, sleep_key=journal_key, is_short=is_short)
+                )
                 call.ended_at(wake_at)
                 return
             entry = await journal.record_sleep(journal_key, Role.SLEEP, wake_at)
@@ -51,6 +55,8 @@ async def sleep(runtime: Runtime, duration_ms: int, name: str, *, until_ms: int 
         wake_at = entry.wake_at or 0 if correction is None else correction.wake_at(entry, duration_ms)
         # A rollback's clock stops at its request, but the handler may have seen the sleep end after that.
         has_ended = call.listed is not None and not call.listed.flags & (Flag.CANCELLED | Flag.HINT)
-        if not (has_ended and journal.compensations.replaying()):
+        if is_short:
+            await runtime.waits.until_over(Wait(wake_at=wake_at, is_short=True))
+        elif not (has_ended and journal.compensations.replaying()):
             await runtime.sleep_until(wake_at)
         call.ended_at(wake_at)

@@ -6,6 +6,7 @@
   branch's signal or timer.
 - A branch that is busy outside steps can be restarted, so it delays the suspension only for a limited time.
   The limit is increased each time that such a branch has to be interrupted.
+- A short sleep of a handler with ``stay`` delays the suspension too; see ``leases.stay``.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from flowfabric.core.journal.roles import JournalKey
     from flowfabric.task.journal.gate_log import GateLog
     from flowfabric.task.journal.journal import Journal
+    from flowfabric.task.leases.stay import Stay
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -87,6 +89,7 @@ class Wait:
     Args:
         wake_at: the time to wait until.
         sleep_key: the journal key under which to record ``wake_at``, if that has not been done yet.
+        is_short: whether this is a sleep that the lease's ``Stay`` has admitted.
         signals: the signals to wait for, with their waitpoints.
         deadline_key: the journal key under which to record the signals' ``timeout_at``, if a re-run may
             return to this wait.
@@ -105,6 +108,7 @@ class Wait:
         *,
         wake_at: int | None = None,
         sleep_key: JournalKey | None = None,
+        is_short: bool = False,
         signals: BranchWait | None = None,
         deadline_key: JournalKey | None = None,
         group: int | None = None,
@@ -117,7 +121,7 @@ class Wait:
         may_end_early: bool = False,
     ) -> None:
         self.wake_at = wake_at
-        self.sleep_key = sleep_key
+        self.sleep_key, self.is_short = sleep_key, is_short
         self.signals = signals and replace(signals, groups=(*signals.groups, *enclosing_groups()))
         self.deadline_key = deadline_key
         self.group = group
@@ -177,6 +181,9 @@ class Waits:
     """
 
     _is_kept = _has_kept_slot = False
+    _may_have_changed = True
+    """Whether the execution may have changed since a short sleep checked it, at ``_checked_at``."""
+    _checked_at = -math.inf
     _confirmed = 0
     """The number of entries written under the lease that the command which released it has vouched for."""
 
@@ -226,7 +233,7 @@ class Waits:
         for wait in self.pending():
             entry = wait.signals and journal.recorded.get((wait.signals.name, wait.signals.ordinal))
             is_due = wait.wake_at is not None and wait.wake_at <= journal.claimed_at
-            wait.is_new, wait.call.is_waiting = True, False
+            wait.is_new, wait.is_short, wait.call.is_waiting = True, False, False
             if entry or is_due or wait.may_end_early:
                 self._end([(wait, entry)])
             elif wait.needs_store:
@@ -246,6 +253,7 @@ class Waits:
         execution_id = self._journal.claim.execution_id
         with self._leased.notifier.subscribe(execution_topic(execution_id)) as subscription:
             self._run.changed = subscription.event
+            self._may_have_changed, self._checked_at = True, -math.inf
             while self._waits:
                 await self._run.settle()
                 self._leased.notifier.extend(subscription, _topics_of(self._waits, execution_id))
@@ -259,7 +267,12 @@ class Waits:
                     pause_s = await self._outlast_shields()
                 except Exception as error:  # noqa: BLE001 - the error is re-raised in the waiting calls
                     pause_s = self._refuse(error)
-                await (subscription.wait(pause_s * 1_000) if pause_s else asyncio.sleep(0))
+                if not pause_s:
+                    await asyncio.sleep(0)
+                elif await subscription.wait(pause_s * 1_000) or pause_s >= POLL_S:
+                    self._may_have_changed = True
+                if (stay := self._leased.lease.stay) is not None:
+                    stay.is_asleep = False
 
     async def _outlast_shields(self) -> float:
         """Leave the waits open for a while, because a rollback is waiting for shielded steps."""
@@ -300,6 +313,9 @@ class Waits:
             return await self._stay(waits, POLL_S if is_asked else POLL_S_MIN)
         if (patience_s := self._patience_s()) > 0:
             return await self._stay(waits, patience_s)
+        stay = self._leased.lease.stay
+        if stay is not None and not timeouts and any(wait.is_short for wait in waits) and stay.is_granted:
+            return await self._sleep_here(waits, stay)
 
         # No event may be delivered between the following writes and the command that releases the lease.
         for gate_log in list(self._journal.logs.values()):
@@ -372,15 +388,33 @@ class Waits:
         self._confirmed = len(entries)
         return {"is_cached": is_cached, "cached_entries": entries}
 
-    async def _stay(self, waits: list[Wait], patience_s: float) -> float:
+    async def _sleep_here(self, waits: list[Wait], stay: Stay) -> float:
+        """Keep the lease and the slot of an idle handler for a short sleep; see ``_look``."""
+        if await self._record_sleeps(waits):
+            return 0.0
+        if not self._may_have_changed:
+            pause_s = await self._stay(waits, POLL_S, stay)
+            stay.is_asleep = pause_s > 0
+            return pause_s
+        too_early_s = self._checked_at + POLL_S_MIN - self._run.loop.time()
+        if too_early_s > 0 and stay.has_real_clock:
+            wake_at = min(wait.wake_at or 0 for wait in waits if wait.is_short)
+            await asyncio.sleep(min(too_early_s, (wake_at - await stay.now(self._journal)) / 1_000))
+        self._may_have_changed, self._checked_at = False, self._run.loop.time()
+        if not await stay.confirm(self._journal):
+            self._stayed_at = -math.inf  # So the lease is released even if the sleep is over by now.
+        return 0.0
+
+    async def _stay(self, waits: list[Wait], patience_s: float, stay: Stay | None = None) -> float:
         """Resolve finished waits and due timers without releasing the lease.
 
-        Return the number of seconds until the next check.
+        Return the number of seconds until the next check. ``stay`` is given if only a short sleep keeps the
+        handler here. It then keeps its slot too, so that it continues on time.
         """
         if await self._record_sleeps(waits):
             return 0.0
         too_early_s = self._stayed_at + POLL_S_MIN - self._run.loop.time()
-        if too_early_s > 0 and not any(wait.is_new for wait in waits):
+        if too_early_s > 0 and stay is None and not any(wait.is_new for wait in waits):
             await asyncio.sleep(too_early_s)
             return 0.0
         self._stayed_at = self._run.loop.time()
@@ -391,16 +425,18 @@ class Waits:
         if any(wait.over.done() for wait, _ in ended):
             # The other waits may not have been asked about, so they must not be marked as pending.
             return self._end(ended)
-        is_idle = not (ended or self._is_gate_busy())
-        if is_idle and self._run.lend_at_locks():
+        may_lend = stay is None and not (ended or self._is_gate_busy())
+        if may_lend and self._run.lend_at_locks():
             await self._record_timers()
-        elif is_idle and any(wait.execution_id or wait.group is not None for wait in waits):
+        elif may_lend and any(wait.execution_id or wait.group is not None for wait in waits):
             self._run.lend_unless_steps_busy()
         timers = [(timer_log, timer) for timer_log, timer in self._timers() if timer.due_at is not None]
         instants = [timer.due_at for _, timer in timers]
         instants += [wait.wake_at for wait in waits]
         instants += [wait.signals.timeout_at for wait in store_waits if wait.signals]
-        now = await self._journal.now() if any(instants) else 0
+        now: float = 0
+        if any(instants):
+            now = await (self._journal.now() if stay is None else stay.now(self._journal))
         ended += [(wait, None) for wait in waits if wait.wake_at is not None and wait.wake_at <= now]
         self._end(ended)
         for wait in waits:

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from flowfabric.task.leases.logs import LogBuffer
     from flowfabric.task.leases.pool_wait import PoolWait
     from flowfabric.task.leases.shields import Shields
+    from flowfabric.task.leases.stay import Stay
 
 LEASE_HOLDER: Final = "lease_holder"
 """The ``source`` of the commands that a worker sends under a lease."""
@@ -185,6 +186,7 @@ class Lease:
         left_steps: the shielded steps of a handler that has ended without completing the run, if it has any.
         has_registered: whether that handler has a compensation, so that a rollback re-runs it.
         observer: the debugger that follows the handler, if any.
+        stay: the short sleeps, or None if every sleep releases the lease.
     """
 
     phase = Phase.HELD
@@ -204,6 +206,7 @@ class Lease:
     left_steps: LeftSteps | None = None
     has_registered = False
     observer: Observer | None = None
+    stay: Stay | None = None
     _reported_steps: tuple[Try, ...] = ()
 
     def __init__(self, claim: ClaimedWork, asked_at: float) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from flowfabric.contracts.reads import ServerTimeArgs
+from flowfabric.contracts.reads import ReadExecCoreFieldsArgs, ServerTimeArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.topics import ended_topic, execution_topic, flow_topic
 from flowfabric.testing.simulation.crashes import SimulatedWorker, current_worker, freeze_if_dead
@@ -218,4 +218,6 @@ class _ActivityLayer:
 
 def _is_poll(command: Command[Any]) -> bool:
     """Return whether the command is a poll, which a handler repeats while it waits without suspending."""
-    return isinstance(command, ServerTimeArgs) or getattr(command, "keep_lease", False)
+    return isinstance(command, (ServerTimeArgs, ReadExecCoreFieldsArgs)) or getattr(
+        command, "keep_lease", False
+    )

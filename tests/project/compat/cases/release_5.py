@@ -1,11 +1,14 @@
 """The cases that need release 5: clean-up at every end, restarts, requests, deadlines and strictness."""
 
+import inspect
 import math
 import uuid
 from contextlib import suppress
 
-from flowfabric import Task
+from flowfabric import FlowFabric, Task
 from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
+
+STAY = {"stay": 1} if "stay" in inspect.signature(FlowFabric.handler).parameters else {}
 
 
 class KilledInCleanUp(Untouched):
@@ -82,6 +85,19 @@ class StepDeadline(Untouched):
             return await patient.step("dial", self.fail_at_first, "dial")
         except TimeoutError:
             return await task.step("give up", self.do, "gave up")
+
+
+class KilledAfterShortSleeps(Untouched):
+    left, is_late, end, effects = HALTED, True, "ready", ("poll 0", "poll 1", "poll 2", "poll 3")
+
+    @handler(**STAY)
+    async def main(self, task: Task) -> str:
+        for number in range(4):
+            if number == 2:
+                await task.step("halt", self.halt)
+            await task.step("poll", self.do, f"poll {number}")
+            await task.sleep(0.05)
+        return "ready"
 
 
 class HeldBack(Case):

@@ -169,6 +169,7 @@ def core_fields(execution: Execution) -> dict[str, object]:
         "partition_id": partition_of(execution.execution_id),
         "current_attempt_index": current_attempt_index(execution),
         "current_attempt_id": None if execution.attempt is None else execution.attempt.attempt_id,
+        "is_pause_pending": execution.pause_reason is not None or None,
         "delay_until": max((b.until_ms for b in execution.blockers if b.until_ms is not None), default=None),
     }
     if (lease := execution.lease) is not None:
