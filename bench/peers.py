@@ -32,8 +32,14 @@ COMPARISONS = {
     "postgres": Comparison(plain_jobs, POSTGRES, 8_000, {"pgqueuer": 0.7, "dbos": None}),
     "sqlite": Comparison(plain_jobs, StoreSetup("sqlite"), 8_000, {"dbos": None}),
     "ten-steps": Comparison(workflows.ten_steps, POSTGRES, 64, {"dbos": 9}),
+    "ten-sync-steps": Comparison(
+        partial(workflows.ten_steps, kind="ten_sync_steps"), POSTGRES, 64, {"dbos": None}
+    ),
     "signal-loop": Comparison(workflows.signal_loop, POSTGRES, 1_000, {"dbos": 1.2}),
     "polling-loop": Comparison(workflows.polling_loop, POSTGRES, 1_000, {"dbos": 0.55}),
+    "polling-stay": Comparison(
+        partial(workflows.polling_loop, kind="polling_stay"), POSTGRES, 1_000, {"dbos": 1.1}
+    ),
     "slow-disk": Comparison(
         partial(workflows.naps, kind="nap_steps", slots=2), SLOW_DISK, 8, {"absurd": None}
     ),

@@ -9,7 +9,7 @@ from functools import partial
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -29,6 +29,8 @@ MODULE = "workflows.flowfabric"
 REMOTE_FLUSH_MS = 2
 SHARING_SLOTS, IDLE_SLOTS = 4, 16
 IDLE_JOBS_PER_S, FOLLOWER_JOBS_PER_S = 50, 20
+SINGLE_JOBS_PER_S = 40
+TURN_S = 0.04
 LONG_JOURNAL_STEPS = 100
 LONG_JOURNAL_SHARE = 0.1
 
@@ -47,6 +49,30 @@ def idle_workers(rig: Rig, count: int, seconds: float) -> Row:
     require_completed(rig, client, "nap", total)
     require_each_once(rig.marks.read("nap"), total)
     return row
+
+
+def full_workers(rig: Rig, count: int, seconds: float, *, has_server: bool = False) -> Row:
+    """Measure the time from submission to handler on an idle worker, while so many others are full.
+
+    A job is late if that takes a whole turn. Every job counts, so also the one that reveals a full worker.
+    """
+    client, idle, *full = rig.start_processes(
+        2 + count, f"http://{rig.start_server()}" if has_server else None
+    )
+    client.order("prepare_client")
+    order_all(full, "prepare_worker", 1, 0)
+    order_all(full, "background", "work")
+    # The idle worker's process sees these claims. Otherwise it would think itself alone, and take no turns.
+    idle.order("prepare_worker", IDLE_SLOTS, 0)
+    client.order("start", "occupy", list(range(count)))
+    rig.wait_for("occupied", count)
+    idle.order("background", "work")
+    time.sleep(WARM_UP_S)
+
+    times = client.order("submit_singly", total := int(SINGLE_JOBS_PER_S * seconds))
+    waits = [mark.at - begun for mark, begun in zip(rig.wait_for("single", total), times, strict=True)]
+    require_completed(rig, client, "empty", total)
+    return {"mean ms": mean(waits) * 1_000, "late %": 100 * sum(wait >= TURN_S for wait in waits) / total}
 
 
 def followers(rig: Rig, count: int, seconds: float) -> Row:
@@ -179,6 +205,10 @@ COMPARISONS = {
     "shared-quota": _sharing("nap_quota", {"valkey": 2.5}),
     "idle-workers": Comparison(
         idle_workers, "workers", 8, 1, ("postgres",), is_remote=True, ratio_ceiling=1.5
+    ),
+    "full-worker": Comparison(full_workers, "full workers", 1, 0, ("postgres",), ceilings={"late %": 5}),
+    "full-worker-remote": Comparison(
+        partial(full_workers, has_server=True), "full workers", 1, 0, ("postgres",), ceilings={"late %": 5}
     ),
     "followers": Comparison(followers, "followers", 200, 0, ("postgres",), ratio_ceiling=2.5),
     "open-transaction": Comparison(open_transaction, "transactions", 1, 0, ("postgres",)),

@@ -22,7 +22,7 @@ WARM_UP_S = 1.0
 NAPS_PER_RUN = {"nap": 1, "nap_quota": 1, "nap_steps": STEPS, "nap_budget": STEPS}
 
 
-def ten_steps(rig: Rig, count: int, seconds: float) -> Row:
+def ten_steps(rig: Rig, count: int, seconds: float, *, kind: str = "ten_steps") -> Row:
     """Measure workflows of ten steps, from the first submission to the last end.
 
     Two lots of ``count`` workflows warm the system up and estimate its speed; the third lasts ``seconds``.
@@ -33,7 +33,7 @@ def ten_steps(rig: Rig, count: int, seconds: float) -> Row:
     def run_lot(size: int) -> Row:
         nonlocal started
         workers_s, servers_s, begun = processes_s(workers), rig.servers_s(), time.monotonic()
-        client.order("start", "ten_steps", list(range(started, started + size)))
+        client.order("start", kind, list(range(started, started + size)))
         started += size
         ended = max(mark.at for mark in rig.wait_for("done", started))
         return {
@@ -44,7 +44,7 @@ def ten_steps(rig: Rig, count: int, seconds: float) -> Row:
 
     run_lot(count)
     row = run_lot(max(count, int(run_lot(count)["workflows/s"] * seconds)))
-    require_completed(rig, client, "ten_steps", started)
+    require_completed(rig, client, kind, started)
     require_each_once(rig.marks.read("done"), started)
     return row
 
@@ -73,11 +73,11 @@ def signal_loop(rig: Rig, turn: int, seconds: float) -> Row:
     return row
 
 
-def polling_loop(rig: Rig, number: int, seconds: float) -> Row:
+def polling_loop(rig: Rig, number: int, seconds: float, *, kind: str = "polling_loop") -> Row:
     """Measure a round of a step and a sleep, less the sleep, after so many rounds without a pause."""
     client, workers = start_working(rig, WORKERS, poll_s=SLOW_POLL_S)
     total = number + SAMPLES + 1
-    client.order("start", "polling_loop", [{"hurried": number, "total": total}])
+    client.order("start", kind, [{"hurried": number, "total": total}])
     measured = max(total - len(rig.wait_for("round", number + 1)), 1)
     workers_s = processes_s(workers)
     marks = rig.wait_for("round", total)[number:]
@@ -85,7 +85,7 @@ def polling_loop(rig: Rig, number: int, seconds: float) -> Row:
         "round ms": (median(b.at - a.at for a, b in pairwise(marks)) - POLL_PAUSE_S) * 1_000,
         "workers ms": (processes_s(workers) - workers_s) / measured * 1_000,
     }
-    require_completed(rig, client, "polling_loop", 1)
+    require_completed(rig, client, kind, 1)
     require_each_once(rig.marks.read("round"), total)
     return row
 

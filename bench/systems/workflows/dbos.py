@@ -14,6 +14,8 @@ from bench.systems.workflows import POLL_PAUSE_S, STEPS, check_status, reply, sm
 QUEUE, VERSION = "workflows", "1"
 SUBMITTERS = 8
 STATUSES = {"completed": "SUCCESS", "failed": "ERROR"}
+SAME_AS = {"ten_sync_steps": "ten_steps", "polling_stay": "polling_loop"}
+"""The workflows here are all sync, and all sleep on their worker."""
 
 _small_step, _reply, _check_status = (DBOS.step()(step) for step in (small_step, reply, check_status))
 
@@ -73,7 +75,8 @@ class System:
         async def enqueue(value: Any) -> str:
             async with submitters:
                 handle = await self.client.enqueue_async(
-                    {"workflow_name": kind, "queue_name": QUEUE, "app_version": VERSION}, value
+                    {"workflow_name": SAME_AS.get(kind, kind), "queue_name": QUEUE, "app_version": VERSION},
+                    value,
                 )
             return str(handle.workflow_id)
 
@@ -81,7 +84,7 @@ class System:
 
     async def count(self, kind: str, state: str) -> int:
         found = await self.client.list_workflows_async(
-            name=kind, status=STATUSES[state], load_input=False, load_output=False
+            name=SAME_AS.get(kind, kind), status=STATUSES[state], load_input=False, load_output=False
         )
         return len(found)
 

@@ -4,6 +4,7 @@ This module uses only the public API and the store's ``commit``, so that it also
 """
 
 import asyncio
+import inspect
 import random
 import time
 from collections.abc import Callable
@@ -13,17 +14,24 @@ import asyncpg
 
 from bench.systems.marks import mark
 from bench.systems.workflows import POLL_PAUSE_S, STEPS, check_status, nap_s, reply, small_step
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, SyncTask, Task
 from flowfabric.stores.base import Commit, Conflict
 
 BUDGET = QUOTA = "shared"
 RESERVED_TOKENS, SPENT_TOKENS = 1_000, 400
 PROBE_PAUSE_S = 0.02
+STAY: dict[str, Any] = {"stay": 1} if "stay" in inspect.signature(FlowFabric.handler).parameters else {}
 
 
 async def ten_steps(task: Task, number: int) -> None:
     for _ in range(STEPS):
         await task.step("step", small_step)
+    mark("done", number)
+
+
+def ten_sync_steps(task: SyncTask, number: int) -> None:
+    for _ in range(STEPS):
+        task.step("step", small_step)
     mark("done", number)
 
 
@@ -67,6 +75,11 @@ async def empty(name: str) -> None:
     mark(name)
 
 
+async def occupy(_number: int) -> None:
+    mark("occupied")
+    await asyncio.Event().wait()
+
+
 async def steps_then_wait(task: Task, steps: int) -> None:
     results = [await task.step("step", small_step) for _ in range(steps)]
     mark("waiting")
@@ -76,6 +89,7 @@ async def steps_then_wait(task: Task, steps: int) -> None:
 
 HANDLERS: tuple[Callable[..., Any], ...] = (
     ten_steps,
+    ten_sync_steps,
     signal_loop,
     polling_loop,
     nap,
@@ -83,6 +97,7 @@ HANDLERS: tuple[Callable[..., Any], ...] = (
     nap_budget,
     parent,
     empty,
+    occupy,
     steps_then_wait,
 )
 
@@ -95,6 +110,7 @@ class System:
         for handler in HANDLERS:
             self.ff.handler(handler)
         self.ff.handler(name="nap_quota", quota=QUOTA)(nap)
+        self.ff.handler(name="polling_stay", **STAY)(polling_loop)
 
     async def prepare_client(self) -> None:
         """Start as a client, and create a budget and a quota whose limits are never reached."""
@@ -112,7 +128,8 @@ class System:
 
     def _mark_commits(self) -> None:
         # A wrapper around the whole store would hide its optional methods from the engine.
-        store = getattr(self.ff.engine, "store")  # noqa: B009 - an engine on a server has none
+        if (store := getattr(self.ff.engine, "store", None)) is None:
+            return  # The commits are the server's.
         commit = store.commit
 
         async def marked_commit(change: Commit) -> Any:
@@ -169,6 +186,15 @@ class System:
             durations.append(time.monotonic() - begun)
             await asyncio.sleep(PROBE_PAUSE_S)
         return durations
+
+    async def submit_singly(self, count: int) -> list[float]:
+        """Run empty jobs in turn, and return the time at which each submission began."""
+        times = []
+        for _ in range(count):
+            times.append(time.monotonic())
+            await (await self.ff.submit(self.ff.handlers["empty"], "single")).result()
+            await asyncio.sleep(PROBE_PAUSE_S)
+        return times
 
     async def hold_transaction(self, key: str, seconds: float) -> None:
         """Submit a job in a transaction of the application, and commit it after a pause."""
