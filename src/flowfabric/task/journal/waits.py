@@ -395,7 +395,8 @@ class Waits:
         if not self._may_have_changed:
             pause_s = await self._stay(waits, POLL_S, stay)
             stay.is_asleep = pause_s > 0
-            return pause_s
+            # A simulation sends a notification when its clock moves, and must find the handler idle before.
+            return POLL_S if stay.is_asleep and not stay.has_real_clock else pause_s
         too_early_s = self._checked_at + POLL_S_MIN - self._run.loop.time()
         if too_early_s > 0 and stay.has_real_clock:
             wake_at = min(wait.wake_at or 0 for wait in waits if wait.is_short)
