@@ -6,6 +6,7 @@ import uuid
 from contextlib import suppress
 
 from flowfabric import FlowFabric, Task
+from flowfabric.errors import ExecutionNotEligible
 from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
 
 STAY = {"stay": 1} if "stay" in inspect.signature(FlowFabric.handler).parameters else {}
@@ -122,5 +123,10 @@ class HeldBack(Case):
         await soon("held-back runs", self.ff.runs(kind=self.main.kind, held_back=True).count, 1)
 
     async def resume(self):
+        async def waive():
+            with suppress(ExecutionNotEligible):  # A new worker tries the run once more.
+                await self.run().waive("it is only a token")
+                return True
+
         same("effects before the waiver", self.effects_so_far(), ["first"])
-        await self.run().waive("it is only a token")
+        await soon("the waiver", waive, True)
