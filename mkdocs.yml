@@ -103,6 +103,7 @@ nav:
   - Reference:
       - By subject:
           - reference/handlers.md
+          - reference/steps.md
           - reference/values.md
           - reference/retries.md
           - reference/following.md
