@@ -2,10 +2,11 @@
 
 import asyncio
 import itertools
+from types import SimpleNamespace
 
 import pytest
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, Task, step
 from flowfabric.core.journal.contract import Rule
 from flowfabric.testing import simulate
 from tests.project.docs.pages import blocks
@@ -15,7 +16,7 @@ PAGE = ROOT / "docs/contract.md"
 EXAMPLES = dict(enumerate((one for one in blocks(PAGE, "python") if "def wrong" in one.code), 1))
 EFFECTS = {
     1: ("mail 1, activate 2", "mail 1, activate 1"),
-    2: ("charge 100, charge 100", "charge 100"),
+    2: ("charge 100, pay 100", "charge 100"),
     3: ("mail ada, mail ada", "mail ada, mail bob"),
     4: ("pay 100, pay 120", "pay 120"),
     5: ("charge 100", "charge 100, mail reminder"),
@@ -26,16 +27,29 @@ EFFECTS = {
 
 async def effects_of(rule, example, *, strict):
     did, bonuses = [], iter(["unavailable", "20"])
-    names = {
-        name: lambda *values, name=name: did.append(" ".join([name, *map(str, values)]))
-        for name in ("mail", "activate", "charge", "pay", "hold", "free", "call_model")
+
+    def declared(name, function=None, **options):
+        async def run(*values):
+            return function(*values) if function else did.append(" ".join([name, *map(str, values)]))
+
+        return step(name=name, **options)(run)
+
+    codes = itertools.count(1)
+
+    def token_hex():
+        return next(codes)
+
+    names = {name: declared(name) for name in ("mail", "activate", "charge", "pay", "hold", "free")}
+    names |= {
+        "mail_next": declared("mail_next", lambda rows: did.append(f"mail {next(rows)}")),
+        "fetch_bonus": declared("fetch_bonus", lambda: int(next(bonuses)), retries=3 * (example == "right")),
+        "call_model": lambda: did.append("call_model"),
     }
-    names |= {"new_code": itertools.count(1).__next__, "fetch_bonus": lambda: int(next(bonuses))}
-    names |= {"Task": Task, "asyncio": asyncio}
+    names |= {"Task": Task, "step": step, "asyncio": asyncio, "secrets": SimpleNamespace(token_hex=token_hex)}
     exec(EXAMPLES[rule].code, names)  # noqa: S102 - our own page
 
     async def before_the_rename(task: Task):
-        await task.step("charge", names["charge"], 100)
+        await names["charge"](100)
         await task.sleep(60)
 
     old, ff = FlowFabric(), FlowFabric()

@@ -36,19 +36,20 @@ PORTS_TRIED: Final = 20
 STARTER_APP: Final = '''\
 """A starter FlowFabric app. `flowfabric dev` reloads it whenever you save this file."""
 
-from flowfabric import FlowFabric, Task
+from flowfabric import FlowFabric, Task, step
 
 ff = FlowFabric()  # stores its work in flowfabric.db; set FF_URL for another store
 
 
-def write_greeting(name: str) -> str:
+@step(retries=3)
+async def write_greeting(name: str) -> str:
     return f"Hello, {name}!"
 
 
-@ff.handler(retries=3)
+@ff.handler
 async def greet(task: Task, name: str) -> str:
-    # The result of a step is recorded, so a retry or a restart does not run it again.
-    greeting = await task.step("write", write_greeting, name)
+    # The result of a step is recorded, so a wait or a restart does not run it again.
+    greeting = await write_greeting(name)
     # The question appears in the inbox of the web page. No worker is held while it waits.
     decision = await task.wait_for_approval(question=f"Send {greeting!r}?")
     return greeting if decision.approved else "Not sent."
