@@ -116,6 +116,7 @@ class TestCancel:
         with book.refuses(errors.ExecutionNotActive) as refusal:
             book.run(requests.cancel(execution_id))
         assert refusal[0].details["terminal_outcome"] == "success"
+        assert "has ended as completed" in refusal[0].message
 
     @pytest.mark.scenario("LIFE-009")
     def test_an_unknown_execution(self, book):

@@ -56,7 +56,9 @@ def cancel_execution(work: Work, args: CancelExecutionArgs) -> CancelExecutionRe
     if execution.outcome is TerminalOutcome.CANCELLED:
         return _cancelled(execution)
     if is_terminal(execution):
-        raise not_active(execution)
+        raise not_active(
+            execution, f"The run has ended as {public_state(execution)}, so nothing is cancelled."
+        )
     if fence is not None:
         check_lease(work, execution, fence)
     elif execution.phase is LifecyclePhase.ACTIVE and args.source not in UNFENCED:

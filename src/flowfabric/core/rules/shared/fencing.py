@@ -70,9 +70,10 @@ def fence_from_parts(
     )
 
 
-def not_active(execution: Execution) -> errors.ExecutionNotActive:
+def not_active(execution: Execution, message: str | None = None) -> errors.ExecutionNotActive:
     """Build an ``ExecutionNotActive`` error whose details describe the execution's current state."""
     return errors.ExecutionNotActive(
+        message,
         terminal_outcome=execution.outcome,
         lease_epoch=execution.lease_epoch,
         lifecycle_phase=execution.phase,
