@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import suppress
+from functools import partial
 from unittest import mock
 
 import anyio
@@ -179,6 +180,22 @@ async def test_a_cancelled_try_is_finished_and_registered(ff, sim, airline, *, c
             ["cancelled_step_kept"],
         )
         assert "book" in sim.warnings[0].message
+
+
+async def test_a_try_that_starts_as_the_handler_fails_is_undone(ff, sim, airline):
+    @ff.handler
+    async def trip(task: Task, iterations: int) -> None:
+        booking = asyncio.ensure_future(airline.book("a", partial(asyncio.sleep, 0.01)))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        raise LookupError(booking.done())
+
+    effects = set()
+    for iterations in range(30):
+        airline.log.clear()
+        await (await ff.submit(trip, iterations)).wait()
+        effects.add(airline.effects)
+    assert effects == {"", "+a -a"}
 
 
 async def test_a_sync_race_waits_for_the_try_of_its_loser(ff, sim, airline):

@@ -210,6 +210,8 @@ class Tries:
             BranchCoroutine(run_try(), branch, is_concurrent=False)
         )
         running.add_done_callback(lambda _: changed.wake())
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)  # Until that task has started, only this one shows that the step is busy.
         is_passed_on = False
         while not running.done():
             changed = Join()
