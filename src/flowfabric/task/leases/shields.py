@@ -101,7 +101,7 @@ class Shields:
         idle = {task for task in (run.task, *run.own_branches()) if run.state_of(task) is State.IDLE}
         held = held_locks(idle | self._blocked)
         steps = {step: step.shielded_task for step in self._running.values() if step.shielded_task}
-        at_locks = {task for task in steps.values() if id(awaited_lock(task)) in held}
+        at_locks = {task for task in steps.values() if not task.done() and id(awaited_lock(task)) in held}
         are_waiting = all(
             task in at_locks
             or (step.open_waits and run.state_of(task) is State.IDLE and not run.has_busy_steps(within=step))
