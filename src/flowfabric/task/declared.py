@@ -220,6 +220,13 @@ def _call(declaration: Declaration, args: tuple[Any, ...], kwargs: dict[str, Any
         # A step's lambda may run in a thread, and return the coroutine to the event loop.
         return _await_in_own_loop(runtime, declaration, DeclaredStep(runtime, name, declared))
     is_async_code = is_in_loop or (is_handler_async and not branch.is_in_step)
+    if is_in_loop and branch.is_in_step and not declaration.is_async:
+        raise InvalidInput(
+            f"The step {name!r} is sync, but the step or compensation that calls it runs on the event loop. "
+            "Put @step above other decorators, and declare a calling `def` too. In an `async def`, write: "
+            f"await task.step({_written_name(declaration)}, ...).",
+            field="step",
+        )
     if declaration.is_async or is_async_code:
         _refuse_other_kind(declaration, is_awaited=is_handler_async)
     if branch.is_in_step and current_tries()[-1].thread == (thread := threading.get_ident()):
@@ -241,9 +248,10 @@ async def _await_in_own_loop(runtime: Runtime, declaration: Declaration, started
 def _call_plain(function: Callable[[], Any]) -> Any:
     token = _plain_key.set(str(uuid.uuid4()))
     try:
-        return function()
+        value = function()
     finally:
         _plain_key.reset(token)
+    return _await_plain(lambda: value) if inspect.iscoroutine(value) else value
 
 
 async def _await_plain(function: Callable[[], Coroutine[Any, Any, Any]]) -> Any:

@@ -232,6 +232,38 @@ async def test_the_journal_is_that_of_task_step(simulating):
     assert len(named) == 6
 
 
+async def test_a_map_through_to_thread_keeps_its_journal_when_its_function_is_declared(ff, sim):
+    def send(item: str) -> None:
+        calls.append(item)
+
+    functions = [send]
+
+    @ff.handler(strict=True)
+    async def work(task: Task) -> None:
+        await task.map(partial(asyncio.to_thread, functions[-1]), "ab")
+        await task.sleep(60)
+
+    run = await ff.submit(work)
+    await sim.settle()
+    functions.append(step(send))
+    await run.result()
+    assert sorted(calls) == ["a", "b"]
+
+
+async def test_an_async_function_behind_a_sync_wrapper_has_a_key_in_a_plain_call():
+    async def read_key() -> str:
+        return step_key()
+
+    assert await step(functools.wraps(read_key)(lambda: read_key()))()  # noqa: PLW0108 - it is the wrapper
+
+
+async def test_a_def_behind_an_undeclared_one_is_refused_with_another_remedy(ff, sim):
+    async def work(task: Task) -> None:
+        await task.step(functools.wraps(charge)(lambda order: charge(order)), 7)  # noqa: PLW0108
+
+    assert "Put @step above other decorators" in await failure_of(ff, work)
+
+
 async def test_an_outer_decorator_is_not_skipped(ff, sim):
     @functools.wraps(key_later)
     async def traced():

@@ -7,6 +7,7 @@ when they start, and the items of a ``map`` when that starts.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final
@@ -90,7 +91,9 @@ class MappedSteps:
         self.calls = [functools.partial(function, item) for item in items]
         self.undos: list[Undo] = []
         if (declared := declared_call(self.whole, options)) is not None:
-            self.name, self.whole, self.options, _ = declared
+            self.whole, self.options = declared.call, declared.options
+            if named is not asyncio.to_thread:  # Unfinished runs know such a map's steps as "to_thread".
+                self.name = declared.name
             steps = [step for call in self.calls if (step := declared_call(call, options))]
             self.calls = [step.call for step in steps]
             self.undos = [Undo(runtime, self.name, step) for step in steps if step.undo is not None]
