@@ -19,7 +19,7 @@ from flowfabric.task.calls.declared_steps import DeclaredStep
 from flowfabric.task.calls.groups import MAP_THREADS, in_order, is_handler, map_items
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.restarts import Result
-from flowfabric.task.calls.steps import named_call, run_step
+from flowfabric.task.calls.steps import ABSENT, named_call, run_step
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.reservation import SyncReservation
@@ -106,14 +106,14 @@ class SyncTask(Claimed):
     @overload
     def step(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
-    def step(self, name: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def step(self, name: Any, function: Any = ABSENT, /, *args: Any, **kwargs: Any) -> Any:
         """Run a function once and record its result in the journal.
 
         A sync function runs in the handler's thread.
         See ``Task.step``.
         """
         self._task._has_unused_options = False  # noqa: SLF001 - the two tasks are one to their users
-        runtime, (name, call) = self._runtime, named_call(name, args, kwargs)
+        runtime, (name, call) = self._runtime, named_call(name, function, args, kwargs)
         if (declared := declared_call(call, self._options)) is not None:
             return run_declared(runtime, name, declared)
         return runtime.call_from_thread(

@@ -52,7 +52,7 @@ from flowfabric.task.calls.notes import write_notes, write_tags
 from flowfabric.task.calls.reservations import ReserveBlock
 from flowfabric.task.calls.restarts import Result
 from flowfabric.task.calls.step_warnings import check_child_options, warn_of_ignored_options
-from flowfabric.task.calls.steps import call_of, named_call, run_step
+from flowfabric.task.calls.steps import ABSENT, call_of, named_call, run_step
 from flowfabric.task.calls.waitpoints import DEFAULT_EXPIRY, create_waitpoint
 from flowfabric.task.journal.signals import PublishedWaitpoint, ReceivedSignal, prompt_for
 from flowfabric.task.journal.step_options import NO_OPTIONS, step_options
@@ -131,7 +131,9 @@ class Task(Claimed):
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]: ...
 
-    def step(self, name: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+    def step(
+        self, name: Any, function: Any = ABSENT, /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
         """Run a function once and record its result in the journal. Re-runs get the recorded result.
 
         Write ``task.step(function, ...)``, or ``task.step(name, function, ...)`` to choose the step's name.
@@ -142,7 +144,8 @@ class Task(Claimed):
         Args:
             name: the step's name, or else the function, whose name it then has. Each use of a name gets its
                 own journal entry, so a loop may repeat a name. Each branch counts its uses separately.
-            *args: the function, if a name precedes it, and positional arguments for the function.
+            function: the function, if a name precedes it.
+            *args: positional arguments for the function.
             **kwargs: keyword arguments for the function.
 
         Returns:
@@ -158,7 +161,7 @@ class Task(Claimed):
                 re-runs raise it again without calling the function.
         """
         self._has_unused_options = False
-        name, call = named_call(name, args, kwargs)
+        name, call = named_call(name, function, args, kwargs)
         if (declared := declared_call(call, self._options)) is not None:
             return start_declared(self._runtime, name, declared)
         return self._step(

@@ -202,6 +202,16 @@ async def test_the_options_of_the_task_win_one_by_one(ff, sim, declared, given, 
     assert len(calls) == tries
 
 
+async def test_the_earlier_defaults_of_with_options_mean_the_same_when_they_are_passed(ff, sim):
+    @ff.handler
+    async def work(task: Task) -> bool:
+        stated = task.with_options(retries=1, process=False, shield=False, retry_on=(), give_up_on=())
+        await stated.step("pay", pay, 7)
+        return stated._options == task.with_options(retries=1)._options
+
+    assert (await (await ff.submit(work)).result(), len(calls)) == (True, 2)
+
+
 async def test_the_journal_is_that_of_task_step(simulating):
     class Shop:
         def count(self, order: int) -> int:

@@ -32,8 +32,17 @@ if TYPE_CHECKING:
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
+class _Absent:
+    def __repr__(self) -> str:
+        return "ABSENT"
+
+
+ABSENT: Final = _Absent()
+"""The second argument of ``task.step`` in a call that has only a function."""
+
+
 def named_call(
-    first: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    first: Any, second: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[str, functools.partial[Any]]:
     """Return the name and the call for the arguments of ``task.step``, whose first may be the function.
 
@@ -41,11 +50,12 @@ def named_call(
         TypeError: that function has no name, or the function has been called instead of passed.
     """
     if not callable(first):
-        if args and callable(args[0]):
-            return first, functools.partial(args[0], *args[1:], **kwargs)
-        has_name = bool(args) or isinstance(first, str)
-        raise _no_function("step", *((first, *args[:1]) if has_name else ("name", first)))
-    call = functools.partial(first, *args, **kwargs)
+        if callable(second):
+            return first, functools.partial(second, *args, **kwargs)
+        if second is not ABSENT:
+            raise _no_function("step", first, second)
+        raise _no_function("step", first) if isinstance(first, str) else _no_function("step", "name", first)
+    call = functools.partial(first, *(args if second is ABSENT else (second, *args)), **kwargs)
     named, *_ = unwrapped(call)
     if (declaration := declaration_of(getattr(named, "__func__", named))) is not None:
         return declaration.name, call
