@@ -64,7 +64,7 @@ class MissedTurns:
         for digest in self._skipped_until.keys() & notice.topics:
             del self._skipped_until[digest]
         for at, namespace, ranks in offers:
-            passed = []
+            passed: list[tuple[int, int]] = []
             for worker, rank in ranks.items():
                 if at + delay_ms(rank) / 1_000 > now:
                     break  # It was taken out of turn, or cancelled.
