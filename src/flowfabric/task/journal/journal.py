@@ -597,7 +597,7 @@ class JournalCall(Call):
         shielded, self.shielded_at, self.has_undo = self._journal.shielded_steps(), next_tick(), has_undo
         if has_undo:
             assert self._journal_key is not None
-            shielded.begin_with_undo(self._journal_key, self)
+            shielded.begin_with_undo(self._journal_key, self.branch, self, self.gated)
 
     @property
     def gated(self) -> JournalCall:

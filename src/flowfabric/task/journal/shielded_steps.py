@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
     from flowfabric.reruns.activity import HandlerRun
     from flowfabric.reruns.branches import Branch
+    from flowfabric.reruns.calls import Call
     from flowfabric.task.journal.entries import Entries
-    from flowfabric.task.journal.journal import JournalCall
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -75,8 +75,8 @@ class ShieldedSteps:
         self._passed = Counter[str]()
         self._expected = Counter[str]()
         """By a branch's path, the registrations that may follow a note which it has got past."""
-        self._with_undo: dict[JournalKey, tuple[JournalCall, Join]] = {}
-        """The steps with ``undo=`` that have not returned, each with a future for that event."""
+        self._with_undo: dict[JournalKey, tuple[Branch, tuple[Call, ...], Join]] = {}
+        """The steps with ``undo=`` that have not returned: their branches, calls and futures for that."""
         self._undoable: set[JournalKey] = set()
         """Those of them that have registered."""
         self._withheld: dict[JournalKey, None] = {}
@@ -101,7 +101,7 @@ class ShieldedSteps:
     ) -> None:
         """Take note of the outcome with which a step returns to the handler."""
         if journal_key in self._with_undo:
-            self._with_undo.pop(journal_key)[1].wake()
+            self._with_undo.pop(journal_key)[-1].wake()
         if journal_key in self._undoable:
             self._undoable.remove(journal_key)
             if error is not None or branch.is_stopped:
@@ -125,9 +125,9 @@ class ShieldedSteps:
 
     # Steps with `undo=`
 
-    def begin_with_undo(self, journal_key: JournalKey, call: JournalCall) -> None:
-        """Take note of the call of a step with ``undo=``."""
-        self._with_undo[journal_key] = call, Join()
+    def begin_with_undo(self, journal_key: JournalKey, branch: Branch, *calls: Call) -> None:
+        """Take note of a step with ``undo=``, and of the calls whose cancellation cancels it."""
+        self._with_undo[journal_key] = branch, calls, Join()
 
     def register_undo(self, journal_key: JournalKey) -> None:
         """Take note that a step has registered its own compensation."""
@@ -143,9 +143,9 @@ class ShieldedSteps:
         """Wait for the steps with ``undo=`` whose callers are cancelled, in these scopes or in the run."""
         if returns := [
             returned
-            for call, returned in self._with_undo.values()
-            if (call.is_cancel_requested or call.gated.is_cancel_requested)
-            and (within is None or any(scope in within for scope in call.branch.cancel_scopes))
+            for branch, calls, returned in self._with_undo.values()
+            if any(call.is_cancel_requested for call in calls)
+            and (within is None or any(scope in within for scope in branch.cancel_scopes))
         ]:
             await asyncio.wait(returns)
 

@@ -402,7 +402,7 @@ class Waits:
             wake_at = min(wait.wake_at or 0 for wait in waits if wait.is_short)
             await asyncio.sleep(min(too_early_s, (wake_at - await stay.now(self._journal)) / 1_000))
         self._may_have_changed, self._checked_at = False, self._run.loop.time()
-        if not await stay.confirm(self._journal):
+        if not await stay.confirm(self._leased.execute):
             self._stayed_at = -math.inf  # So the lease is released even if the sleep is over by now.
         return 0.0
 

@@ -7,19 +7,27 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric.contracts.limits import STAY_MS_MAX
 from flowfabric.contracts.reads import ReadExecCoreFieldsArgs
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from flowfabric.contracts.leases import ClaimedWork
-    from flowfabric.task.journal.entries import Entries
 
 _LEASE_ID: Final = "current_lease_id"
 _STOPS: Final = ("lease_revoked_at", "cancelled_by", "is_pause_pending")
+
+
+class StoreClock(Protocol):
+    """The store's clock, as a journal reads it."""
+
+    now_ms: int
+
+    async def now(self) -> int:
+        """Read the clock, and keep the reading in ``now_ms``."""
 
 
 def may_stay(claim: ClaimedWork) -> bool:
@@ -75,29 +83,29 @@ class Stay:
     def _fits(self, now: int, wake_at: int) -> bool:
         return now < self._begins_before and wake_at <= min(now + self._sleep_ms, self._ends_by)
 
-    async def start_of_sleep(self, journal: Entries, duration_ms: int) -> int:
+    async def start_of_sleep(self, clock: StoreClock, duration_ms: int) -> int:
         """Return the store's time for a new sleep. Only the first short sleep of a lease asks the store."""
         now = None
         if self._offset_ms is not None and self.has_real_clock:
-            now = max(int(_monotonic_ms() + self._offset_ms), journal.now_ms)
+            now = max(int(_monotonic_ms() + self._offset_ms), clock.now_ms)
         if now is None or not self._fits(now, now + duration_ms):
-            now = await journal.now()
+            now = await clock.now()
         # From here on both clocks advance alike, so a sleep lasts its whole duration despite the latency.
         self._offset_ms = now - _monotonic_ms()
         return now
 
-    async def now(self, journal: Entries) -> float:
+    async def now(self, clock: StoreClock) -> float:
         """Return the store's time during a short sleep, or a slightly earlier time."""
         assert self._offset_ms is not None
-        return _monotonic_ms() + self._offset_ms if self.has_real_clock else await journal.now()
+        return _monotonic_ms() + self._offset_ms if self.has_real_clock else await clock.now()
 
-    async def confirm(self, journal: Entries) -> bool:
+    async def confirm(self, execute: Callable[[ReadExecCoreFieldsArgs], Awaitable[Any]]) -> bool:
         """Return whether the stay goes on. It ends if the run was cancelled, paused, taken over or deleted.
 
         A notification proves none of these: it may be about an unknown change, or the handler's own write.
         """
         read = ReadExecCoreFieldsArgs(execution_id=self._claim.execution_id, fields=(_LEASE_ID, *_STOPS))
-        run = await journal.leased.execute(read)
+        run = await execute(read)
         if run is None or run.fields[_LEASE_ID] != self._claim.lease_id or any(map(run.fields.get, _STOPS)):
             self._has_ended = True
         return not self._has_ended
