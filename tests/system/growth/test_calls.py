@@ -2,6 +2,7 @@
 
 import inspect
 import os
+from itertools import cycle, product
 
 import pytest
 
@@ -11,6 +12,8 @@ from tests.system.growth.costs import TickingSimulation, counting, growth
 from tests.system.growth.rounds import ROUNDS, catch_failure, echo, fail
 
 SHORT, FACTOR = int(os.environ.get("GROWTH_ROUNDS", "12")), 4
+FAILURES = ("never", "once", "in every round")
+CASES = list(product(ROUNDS, FAILURES) if "GROWTH_ROUNDS" in os.environ else zip(ROUNDS, cycle(FAILURES)))
 
 
 def looping_app(name, length, failures, version):
@@ -59,8 +62,7 @@ async def costs_by_phase(name, length, failures):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("failures", ["never", "once", "in every round"])
-@pytest.mark.parametrize("name", ROUNDS)
+@pytest.mark.parametrize(("name", "failures"), CASES)
 async def test_a_round_costs_no_more_in_a_longer_loop(name, failures):
     short = await costs_by_phase(name, SHORT, failures)
     long = await costs_by_phase(name, SHORT * FACTOR, failures)
