@@ -1,4 +1,4 @@
-"""What ``@step`` knows of a function, and the call and options for which a call of that function stands."""
+"""Step declarations, and the resolution of a declared step's call into its plain function and options."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def unwrapped(call: functools.partial[Any]) -> tuple[Any, tuple[Any, ...], dict[
 
 
 def declared_call(call: functools.partial[Any], given: StepOptions) -> DeclaredCall | None:
-    """Return what a call stands for if its function is a declared step, or else None.
+    """Return the name, plain call, options and ``undo`` of a declared step's call, or None for any other.
 
     The step may be inside partials, a bound method and ``asyncio.to_thread``. The ``given`` options win.
     """
