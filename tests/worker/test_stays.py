@@ -125,7 +125,7 @@ async def test_a_crash_costs_an_attempt_but_the_sleep_is_not_repeated(ff, sim, d
     run = await ff.submit(poller(ff, did), [1])
     await sim.advance(0.25)
     await sim.crash()
-    assert (await run.result(), did.count(0), sim.now - START) == (2, 1, SECOND)
+    assert (await run.result(), did, sim.now - START) == (2, ["top", 0, "top", "top"], SECOND)
 
 
 @on("memory", "http")
@@ -260,7 +260,9 @@ async def test_a_program_has_the_same_effects_at_the_same_times(simulating, prog
         async def child(task: Task) -> None:
             await task.sleep(10)
 
-        async with simulating(ff, journal_cache_mb=cache_mb, journal_cache_min_entries=0) as sim:
+        # A strict simulation delays the end of a resident handler, with or without `stay`.
+        options = {"strict": not cache_mb, "journal_cache_mb": cache_mb, "journal_cache_min_entries": 0}
+        async with simulating(ff, **options) as sim:
             do(await (await ff.submit(main)).result())
         return effects, sim.warnings
 
