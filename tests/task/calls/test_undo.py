@@ -198,6 +198,24 @@ async def test_a_try_that_starts_as_the_handler_fails_is_undone(ff, sim, airline
     assert effects == {"", "+a -a"}
 
 
+@pytest.mark.parametrize(("seat", "held_back"), [("a", 0), ("b", 1)])
+async def test_a_corrected_input_holds_the_run_back_only_if_it_changes_the_undo(
+    ff, sim, airline, *, seat, held_back
+):
+    @ff.handler
+    async def trip(task: Task, order: dict) -> None:
+        await airline.book(order["seat"])
+        await task.sleep(60)
+
+    run = await ff.submit(trip, {"seat": "a", "card": 1})
+    await sim.settle()
+    await run.cancel(rollback=False)
+    await run.replay(keep_journal=True, input={"seat": seat, "card": 2})
+    await sim.advance(100)
+    assert (await ff.runs(held_back=True).count(), airline.effects) == (held_back, "+a")
+    assert (await run.state() == "completed") != held_back
+
+
 async def test_a_sync_race_waits_for_the_try_of_its_loser(ff, sim, airline):
     @ff.handler(strict=True)
     def trip(task: SyncTask) -> None:
