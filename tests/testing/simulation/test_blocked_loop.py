@@ -116,3 +116,14 @@ async def test_a_call_that_the_loop_can_begin_gets_no_warning(program, caplog):
     async with simulate(ff):
         await CORRECT[program]()
     assert "simulation_blocked" not in caplog.text
+
+
+async def test_a_waiter_in_a_slow_thread_is_not_stuck_while_its_wake_up_is_on_the_way():
+    async def wait_in_slow_loop():
+        run = await ff.submit(nap, 0.1)
+        asyncio.get_running_loop().call_later(0.05, time.sleep, 0.5)
+        await run.result()
+        return await run.state()
+
+    async with simulate(ff):
+        assert await asyncio.to_thread(asyncio.run, wait_in_slow_loop()) == "completed"

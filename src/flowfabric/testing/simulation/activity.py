@@ -18,7 +18,7 @@ from flowfabric.testing.simulation.crashes import SimulatedWorker, current_worke
 if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.engine.layers import EntryPoint
-    from flowfabric.engine.notifications.notifier import Notifier, Subscription
+    from flowfabric.engine.notifications.notifier import Notifier, Subscription, Waker
 
 R = TypeVar("R")
 
@@ -47,6 +47,26 @@ class Waiter:
         """End the wait as a timeout, or with the given error."""
         self.is_timed_out, self.error = True, error
         self.subscription.waker.set()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the wait has ended, even if the waiting code has yet to notice."""
+        waker = self.subscription.waker
+        is_sent = isinstance(waker, _ThreadWaker) and waker.is_sent
+        return self.is_timed_out or is_sent or self.subscription.event.is_set()
+
+
+class _ThreadWaker:
+    """The waker of a subscriber in another thread, whose event is set only when that thread gets to it."""
+
+    is_sent = False
+
+    def __init__(self, inner: Waker) -> None:
+        self._inner = inner
+
+    def set(self) -> None:
+        self.is_sent = True
+        self._inner.set()
 
 
 _current_call: Final[ContextVar[Call | None]] = ContextVar("flowfabric_call", default=None)
@@ -77,11 +97,7 @@ class Activity:
     @property
     def waiters(self) -> list[Waiter]:
         """The test's pending waits for runs: those that have neither been notified nor timed out."""
-        return [
-            waiter
-            for waiter in self._waiters
-            if not (waiter.is_timed_out or waiter.subscription.event.is_set())
-        ]
+        return [waiter for waiter in self._waiters if not waiter.is_over]
 
     def is_looking(self, worker: SimulatedWorker) -> bool:
         """Return whether a waiting handler of this worker is awake and checking whether it can continue.
@@ -122,6 +138,8 @@ class Activity:
         def subscribe_watched(*topics: str, **options: Any) -> Subscription:
             subscription = subscribe(*topics, **options)
             subscription.wait = partial(self._wait, loop, subscription)  # type: ignore[method-assign]
+            if subscription.waker is not subscription.event:
+                subscription.waker = _ThreadWaker(subscription.waker)
             if (worker := current_worker.get()) is not None:
                 self._awake[subscription] = worker
             return subscription
@@ -153,6 +171,8 @@ class Activity:
                 notified = await wait(timeout_ms)
             finally:
                 self._waiters.remove(waiter)
+            if notified and isinstance(subscription.waker, _ThreadWaker):
+                subscription.waker.is_sent = False
         finally:
             self.calls |= paused
             if sleeper is not None:
