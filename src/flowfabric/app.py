@@ -603,6 +603,7 @@ class FlowFabric(HandlerRegistry):
         lane: str | None = None,
         idempotency_key: str | None = None,
         held_back: bool = False,
+        failing: bool = False,
     ) -> Runs:
         """Select the runs that match all the given filters, to iterate over them or to act on them.
 
@@ -622,6 +623,8 @@ class FlowFabric(HandlerRegistry):
             lane: the lane that the run was submitted to.
             idempotency_key: the key that the run was submitted with, even if its ``key_window`` has ended.
             held_back: if true, only runs that a worker could not continue. False is no condition.
+            failing: if true, only runs with a step, a compensation or a handler that has failed and will be
+                tried again. ``reason`` then also searches that error.
 
         Raises:
             InvalidInput: the state is unknown, or ``since`` or ``until`` is a naive datetime.
@@ -639,6 +642,7 @@ class FlowFabric(HandlerRegistry):
             lane=lane,
             idempotency_key=idempotency_key,
             held_back=held_back,
+            failing=failing,
         )
         run_of = partial(self._submissions.run_of, self._engine_of_runs)
         return Runs(lambda: self.engine, self.namespace, selection, run_of)

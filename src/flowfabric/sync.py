@@ -418,6 +418,7 @@ class FlowFabric(HandlerRegistry):
         lane: str | None = None,
         idempotency_key: str | None = None,
         held_back: bool = False,
+        failing: bool = False,
     ) -> Runs:
         """Select the runs that match all the given filters, to iterate over them or to act on them.
 
@@ -436,6 +437,7 @@ class FlowFabric(HandlerRegistry):
             lane=lane,
             idempotency_key=idempotency_key,
             held_back=held_back,
+            failing=failing,
         )
         return Runs(self._portal, selection)
 

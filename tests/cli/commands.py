@@ -22,7 +22,7 @@ PARSERS = dict(_parsers(build_parser()))
 ARGUMENTS = {
     **dict.fromkeys(PARSERS, ""),
     **dict.fromkeys(("show", "steps", "logs", "explain", "tail", "approve", "refuse", "token"), "{run}"),
-    **dict.fromkeys(("cancel", "replay", "pause", "unpause", "waive", "delete"), "{run}"),
+    **dict.fromkeys(("cancel", "replay", "pause", "unpause", "run-now", "waive", "delete"), "{run}"),
     **dict.fromkeys(("dev", "worker", "check", "sweep-blobs"), "{app}"),
     **{f"budget {action}": "llm" for action in ("create", "show", "top", "remove-overrides", "reset")},
     **{f"quota {action}": "mail" for action in ("create", "show", "remove-overrides")},

@@ -85,7 +85,8 @@ def test_a_flag_has_the_same_value_and_destination_in_every_command():
 
 
 @pytest.mark.parametrize(
-    "command", ["list", "cost --by a", "export", "cancel", "replay", "pause", "unpause", "waive", "delete"]
+    "command",
+    ["list", "cost --by a", "export", "cancel", "replay", "pause", "unpause", "run-now", "waive", "delete"],
 )
 def test_the_options_of_list_select_the_same_runs_everywhere_and_are_shown_in_full(command):
     options = [word for option in FILTER.items() for word in option if word]
@@ -99,9 +100,9 @@ def test_the_options_of_list_select_the_same_runs_everywhere_and_are_shown_in_fu
 def former_spellings():
     for command, parser in PARSERS.items():
         flags = options_of(parser)
-        if "--because" in flags and command not in ("replay", "waive"):
+        if "--because" in flags and command not in ("replay", "run-now", "waive"):
             yield command, "--reason", "--because", "some text"
-        elif "--failure" in flags and command not in ("unpause", "waive"):
+        elif "--failure" in flags and command not in ("unpause", "run-now", "waive"):
             yield command, "--reason", "--failure", "some text"
         if "--handler-version" in flags:
             yield command, "--version", "--handler-version", "2"

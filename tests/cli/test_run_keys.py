@@ -15,7 +15,7 @@ from tests.server.threaded import served_from_a_thread
 
 READERS = ["show", "steps", "logs", "explain", "tail", "events", "log"]
 OF_OPEN_RUNS = ["approve", "refuse", "approvals revoke", "signal", "token", "link", "ask", "note"]
-BULK = ["cancel", "replay", "pause", "unpause", "waive", "delete"]
+BULK = ["cancel", "replay", "pause", "unpause", "run-now", "waive", "delete"]
 KEY = "--key order-1"
 
 

@@ -10,7 +10,7 @@ from flowfabric.sync import FlowFabric
 from flowfabric.testing import simulate
 from tests.cli.commands import NOBODY, commands
 
-BULK = ("cancel", "pause", "unpause", "waive", "replay", "delete")
+BULK = ("cancel", "pause", "unpause", "run-now", "waive", "replay", "delete")
 WARNED = {
     "budget limit": [("llm --hard {}=100", "tokens", "token"), ("llm --soft {}=1", "tokens", "token")],
     **{f"lane {action}": [("{}", "slow", "slw")] for action in ("pause", "drain", "disable", "resume")},

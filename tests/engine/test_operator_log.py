@@ -47,9 +47,11 @@ from flowfabric.contracts.executions import (
     ChangePriorityArgs,
     CompleteExecutionArgs,
     CreateExecutionArgs,
+    DelayExecutionArgs,
     FailExecutionArgs,
     ReplayExecutionArgs,
 )
+from flowfabric.contracts.failing import RunNowArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import (
     CancelFlowArgs,
@@ -86,6 +88,7 @@ from flowfabric.engine.operations.log_retention import trim_log
 from flowfabric.errors import EventsTrimmed, ExecutionNotActive
 from flowfabric.server.auth import Role
 from flowfabric.server.permissions import OPERATION_ROLES
+from flowfabric.testing.conformance.failing import failing_try
 from flowfabric.testing.conformance.held_back import holding_back
 from tests.campaigns.lost_calls.callers import STORES
 from tests.engine.stage import Stage
@@ -208,6 +211,14 @@ async def pausing(engine: Engine) -> Command[Any]:
 async def waiving(engine: Engine) -> Command[Any]:
     held = await engine.execute(holding_back(await claimed(engine)))
     return WaiveExecutionArgs(execution_id=held.execution_id, reason="why")
+
+
+async def running_now(engine: Engine) -> Command[Any]:
+    claim = await claimed(engine)
+    await engine.execute(failing_try(claim, await engine.now() + 3_600_000))
+    fields = {"fence": claim.fence, "attempt_index": claim.attempt_index}
+    await engine.execute(DelayExecutionArgs(execution_id=claim.execution_id, delay_until=0, **fields))
+    return RunNowArgs(execution_id=claim.execution_id, reason="why")
 
 
 async def unpausing(engine: Engine) -> Command[Any]:
@@ -510,6 +521,7 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
         "schedule_triggered",
         {"reason": "why"},
     ),
+    "run_now": (running_now, "ran_now", {"reason": "why"}),
     "set_lane_state": (changing_a_lane, "lane_state_set", {"old": "active", "new": "paused"}),
     "trim_retention": (trimming, "retention_trimmed", {"retention_ms": 86_400_000}),
     "unblock_execution": (unblocking, "unblocked", {"blocking_reason": "paused_by_operator"}),

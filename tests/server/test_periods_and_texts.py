@@ -18,7 +18,7 @@ from tests.server.roles import client_of, role
 from tests.support.codecs import CLASSIFIED, EncryptClassified
 
 LISTS = ("/v1/runs", "/v1/view/executions", "/v1/view/export", "/ui/executions", "/ui/export")
-ACTIONS = ("/ui/replay", "/ui/cancel", "/ui/waive", "/ui/delete")
+ACTIONS = ("/ui/replay", "/ui/cancel", "/ui/waive", "/ui/run-now", "/ui/delete")
 
 
 class Login(BaseModel):

@@ -12,6 +12,7 @@ common tasks:
   see one run                 flowfabric show --key order-4711
   find who did what           flowfabric log
   open runs in a spreadsheet  flowfabric export --format spreadsheet > runs.csv
+  end the wait for a retry    flowfabric run-now --failing
   replay failed runs          flowfabric replay --state failed --since 1d
   get an alert for a failure  flowfabric kinds --help"""
 
@@ -21,7 +22,7 @@ COMMAND_GROUPS: Final = {
     "inspect a run": "show explain steps logs tail note",
     "search and report": "list kinds cost export events log",
     "answer a run": "approvals approve refuse signal ask link token",
-    "stop and repair runs": "cancel pause unpause replay fork waive delete",
+    "stop and repair runs": "cancel pause unpause run-now replay fork waive delete",
     "limit and route work": "budget quota lock lane workers declarations",
     "serve over HTTP": "server new-token keys",
     "maintain the store": "migrate backup audit retention sweep-blobs",

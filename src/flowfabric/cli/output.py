@@ -12,6 +12,7 @@ import json
 import re
 import shutil
 import sys
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -24,7 +25,7 @@ from flowfabric.util.escapes import escape_json, escape_line
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 GAP: Final = "  "
 COLUMN_WIDTH_MIN: Final = 8
@@ -138,6 +139,23 @@ def print_progress(text: str) -> None:
     """Overwrite the progress line on standard error. Do nothing if standard error is not a terminal."""
     if sys.stderr.isatty():
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def progress_line() -> Iterator[Callable[[str], None]]:
+    """Yield ``print_progress``, and end the line afterwards if anything was printed."""
+    is_used = False
+
+    def show(text: str) -> None:
+        nonlocal is_used
+        is_used = True
+        print_progress(text)
+
+    try:
+        yield show
+    finally:
+        if is_used:
+            end_progress()
 
 
 def end_progress() -> None:

@@ -323,6 +323,12 @@ def _operating_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "unpause", "let workers claim paused runs again", "executions:operate", writes=True)
     _ids_or_filter(verb)
 
+    summary = "end the delay before a run's start or its next try"
+    verb = _verb(verbs, "run-now", summary, "run_now:run_now", writes=True)
+    _ids_or_filter(verb)
+    verb.add("--skip-sleep", "end current sleeps too, even a race's time limit; a filter then needs --kind")
+    verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
+
     summary = "let runs that only strictness holds back continue, after showing what will happen"
     verb = _verb(verbs, "waive", summary, "executions:operate", writes=True)
     _ids_or_filter(verb)
@@ -826,7 +832,7 @@ def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     )
     verb.add("--state STATE", text, values.state, choices=(*constants.STATES, "open", "retrying"))
     verb.add("--lane NAME", "only runs in this lane")
-    text = "only runs whose failure, retry or cancellation reason contains this text"
+    text = "only runs with this text in their failure, retry or cancellation reason, or --failing error"
     verb.add("--failure TEXT", text, formerly=failure_formerly)
     verb.add("--tag KEY=VALUE...", "only runs with this tag, such as customer=acme; repeatable", values.tag)
     verb.add(
@@ -842,6 +848,7 @@ def _filter_options(verb: Parser, *, failure_formerly: str) -> None:
     verb.add("--schedule NAME", "only runs submitted by this schedule")
     verb.add("--open", "only unfinished runs")
     verb.add("--retrying", "only runs that are being retried after a failed attempt")
+    verb.add("--failing", "only runs with a step, a compensation or a handler that waits for another try")
     verb.add("--held-back", "only runs that are held back, because a worker could not continue them")
 
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from flowfabric.codec import JSON
+from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_class_tags
@@ -42,6 +43,8 @@ class RunSummary(msgspec.Struct, kw_only=True):
     failure_reason: str
     failure_category: str
     cancellation_reason: str
+    failing: FailingTry | None
+    """The error and the next try, while a step, a compensation or the handler is being retried."""
 
 
 class RunAnswer(RunSummary, kw_only=True):

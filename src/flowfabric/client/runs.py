@@ -30,6 +30,7 @@ from flowfabric.contracts.cursors import BEGINNING, StreamCursor
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs, Explanation
+from flowfabric.contracts.failing import RunNowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import Amount, Name
 from flowfabric.contracts.logs import LogsPage
@@ -423,6 +424,19 @@ class Run(Generic[T]):
         form = await journalled(self._sender, ("run.kind", read.execution_id), read_form, InputForm | str)
         # An earlier release has journalled only the kind.
         return InputForm(form, lists_arguments=False, input_name="") if isinstance(form, str) else form
+
+    async def run_now(self, *, skip_sleep: bool = False, reason: str = "") -> bool:
+        """End the delay before the run's start or its next try, and return whether there was one.
+
+        It adds no try, and bypasses no pause, lock, quota or budget. A running run is left unchanged, as are
+        timeouts, deadlines and children.
+
+        Args:
+            skip_sleep: whether to end the run's current sleeps too, even one that is a race's time limit.
+            reason: the reason to record in the operator log.
+        """
+        command = RunNowArgs(execution_id=await self._id(), skip_sleep=skip_sleep, reason=reason)
+        return (await send(self._sender, ("run.run_now", command.execution_id), command)).changed
 
     async def waive(self, reason: str = "") -> None:
         """Let a run that only strictness holds back continue at once, as in an ordinary app.

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.events import *
     from flowfabric.contracts.executions import *
     from flowfabric.contracts.explaining import *
+    from flowfabric.contracts.failing import *
     from flowfabric.contracts.filters import *
     from flowfabric.contracts.flows import *
     from flowfabric.contracts.forks import *

@@ -92,6 +92,8 @@ class BulkPreview(Value):
     """The number of counted executions that hold several submissions. The action affects all of these."""
     effects: tuple[WaiverEffect, ...] = ()
     """For a waiver, the 20 most frequent effects on the counted executions."""
+    execution_ids: tuple[ExecutionId, ...] = ()
+    """The counted executions, if the request set ``with_ids``."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -102,6 +104,7 @@ class PreviewBulkArgs(Command[BulkPreview]):
     cursor: OptionalName | None = None
     as_of: TimestampMs | None = None
     """A cut-off time, as in ``StartBulkArgs``."""
+    with_ids: bool = False
 
     def validate(self) -> None:
         """Reject ``contains``, and a deletion without a filter."""
@@ -161,7 +164,16 @@ class StartBulkArgs(Command[BulkView]):
     """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
 
     def validate(self) -> None:
-        """Reject ``contains``, the options of a replay for other actions, and deleting everything."""
+        """Reject ``contains``, ``failing``, the options of a replay for other actions, and deleting all."""
+        if self.filter.failing:
+            raise InvalidInput(
+                "Failing runs have not ended, so they cannot be deleted. Cancel them first."
+                if self.act is BulkAct.DELETE
+                else "A stored bulk action cannot select failing runs, because earlier releases could not "
+                "read it. List the runs and act on each, as ff.runs, the command line and the page do.",
+                field="failing",
+                rule="absent in a stored bulk action",
+            )
         refuse_contains(self.filter)
         _require_selective(self.act, self.filter)
         if self.act is not BulkAct.REPLAY and (self.keep_journal or self.trust_journal or self.at_once):

@@ -66,6 +66,8 @@ class StateCounts(Value):
     lanes: tuple[LaneCounts, ...] = ()
     held_back: CappedCount = CappedCount(count=0)
     """The number of held-back executions. They are also included in ``states``."""
+    failing: CappedCount = CappedCount(count=0)
+    """The number of failing executions. They are also included in ``states``."""
 
 
 class CountStatesArgs(Command[StateCounts]):
@@ -126,6 +128,8 @@ class FailureReason(Value):
     """The time of the earliest failure counted in this group."""
     last_at: TimestampMs
     last_execution_id: ExecutionId
+    next_try_at: TimestampMs | None = None
+    """In a group of failing runs, the time of the earliest next try. ``state`` is that of the last run."""
 
 
 class ListFailureReasonsArgs(Command[tuple[FailureReason, ...]]):
@@ -135,3 +139,5 @@ class ListFailureReasonsArgs(Command[tuple[FailureReason, ...]]):
     kind: Name | None = None
     limit: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] = 50
     until: Since | None = None
+    failing: bool = False
+    """Whether to group the newest 10,000 failing runs instead. The times then apply to their submission."""

@@ -71,6 +71,11 @@ class ExecutionFilter(Value, forbid_unknown_fields=True, omit_defaults=True, rep
     """If set, match only executions that ended (or, if unfinished, were submitted) before this time."""
     contains: Annotated[Text, Secret] | None = None
     """A case-insensitive substring of the input or the result. Only lists and exports accept it."""
+    failing: bool = False
+    """If true, match only executions with a step, a compensation or a handler that will be tried again.
+
+    ``reason`` then also searches that error, and ``reason_id`` names a group of failing executions.
+    """
 
     @property
     def required_tags(self) -> dict[str, str]:

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Value
+from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import (
     Amount,
@@ -243,6 +244,7 @@ class ExecutionSummary(Value):
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     parent_id: ExecutionId | None = None
     """The id of the parent, unless the run is detached."""
+    failing: FailingTry | None = None
 
 
 class FindIdsArgs(Command[tuple[ExecutionId, ...]]):

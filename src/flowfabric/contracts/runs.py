@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from flowfabric.contracts.base import Command, Value
+from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import Amount, AttemptIndex, ExecutionId, Name, Namespace, TimestampMs
 from flowfabric.contracts.inputs import InputBinding
@@ -55,6 +56,8 @@ class RunView(Value):
     """The lock without which the run cannot proceed, until it has ended."""
     input_binding: InputBinding | None = None
     """The parameters for which the input was accepted. None if they were not recorded."""
+    failing: FailingTry | None = None
+    """The error and the next try, while a step, a compensation or the handler is being retried."""
 
 
 class ReadRunArgs(Command[RunView]):

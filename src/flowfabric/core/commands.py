@@ -11,6 +11,7 @@ import msgspec
 
 from flowfabric.contracts.base import Command, Outcome
 from flowfabric.contracts.executions import CreateExecutionArgs, CreateExecutionResult
+from flowfabric.contracts.failing import RunNowResult
 from flowfabric.contracts.flows import SubmitFlowArgs, SubmitFlowResult
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.ids import (
@@ -640,6 +641,25 @@ class UnblockWaiterArgs(Command[Settled]):
 
     execution_id: ExecutionId
     waits_for: str
+
+
+class EndDelaysArgs(Command[RunNowResult]):
+    """The commit of ``run_now``, with the journal entries whose time has not come."""
+
+    execution_id: ExecutionId
+    listed_at: tuple[int, int] | None = None
+    """The lease epoch and the journal generation of that list, or None if the execution was not waiting."""
+    entries: tuple[str, ...] = ()
+    cancelled_entries: tuple[str, ...] = ()
+    """Further such entries, of calls that the handler has cancelled."""
+    skip_sleep: bool = False
+    reason: Text = ""
+
+
+class CheckFailingArgs(Command[Settled]):
+    """Remove the marker that lists an execution as failing, if it is not failing any more."""
+
+    execution_id: ExecutionId
 
 
 class RetryHeldBackArgs(Command[Settled]):

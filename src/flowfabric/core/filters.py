@@ -7,8 +7,11 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.executions import TRACE_TAGS
+from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
+from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
+from flowfabric.core.projection import project
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.util.answer_tokens import CANDIDATE
@@ -57,9 +60,19 @@ def matches(execution: Execution, criteria: ExecutionFilter) -> bool:
         and (criteria.since is None or ended_or_created_at(execution) >= int(criteria.since))
         and (criteria.until is None or ended_or_created_at(execution) < int(criteria.until))
         and (criteria.changed_after is None or execution.last_transition_at > int(criteria.changed_after))
-        and (criteria.reason is None or _contains(reason_of(execution), criteria.reason.casefold()))
-        and (criteria.reason_id is None or criteria.reason_id == reason_id_of(execution))
+        and (not criteria.failing or bool(execution.failing))
+        and (criteria.reason is None or _has_reason(execution, criteria.reason.casefold(), criteria))
+        and (criteria.reason_id is None or criteria.reason_id == _group_of(execution, criteria))
     )
+
+
+def _has_reason(execution: Execution, part: str, criteria: ExecutionFilter) -> bool:
+    errors = (call.error for call in execution.failing) if criteria.failing else ()
+    return any(_contains(reason, part) for reason in (reason_of(execution), *errors))
+
+
+def _group_of(execution: Execution, criteria: ExecutionFilter) -> str:
+    return execution.failing[0].reason_id if criteria.failing else reason_id_of(execution)
 
 
 def _has_tags(execution: Execution, required: dict[str, str]) -> bool:
@@ -129,6 +142,14 @@ def reason_of(execution: Execution) -> str:
     """Return why the execution failed, was cancelled or is being retried; ``""`` if none of these applies."""
     retried = execution.retry_reason if is_retrying(execution) else ""
     return execution.failure_reason or execution.cancellation_reason or retried
+
+
+def failing_try_of(execution: Execution) -> FailingTry | None:
+    """Return the public form of the call that has been failing longest, or None if none is failing."""
+    if not execution.failing:
+        return None
+    call = execution.failing[0]
+    return project(FailingTry, call, step=step_title(call.name))
 
 
 def successor_of(execution: Execution) -> str | None:

@@ -33,6 +33,7 @@ from flowfabric.core.records import (
     ChildGroup,
     Dedup,
     Execution,
+    FailingMarker,
     Flow,
     FlowMember,
     FlowProgress,
@@ -176,6 +177,9 @@ KINDS: Final = "kinds"
 """The index of executions by submission time, with a scope per kind."""
 HELD_BACK: Final = "held_back"
 """The index of held-back executions by submission time, with a scope per lane."""
+FAILING: Final = "failing"
+"""The index of failing executions by submission time, with a scope per namespace; see ``FailingMarker``."""
+DUE_FAILING: Final = "due_failing"
 BULKS: Final = "bulks"
 DUE_BULK: Final = "due_bulk"
 TALLIES: Final = "tallies"
@@ -269,6 +273,8 @@ NAMES: Final = PRIMARY | {
     TAGGED,
     KINDS,
     HELD_BACK,
+    FAILING,
+    DUE_FAILING,
     BULKS,
     DUE_BULK,
     TALLIES,
@@ -754,6 +760,13 @@ def _flow_rows(flow: Flow) -> set[IndexRow]:
     return rows
 
 
+def _failing_rows(marker: FailingMarker) -> set[IndexRow]:
+    return {
+        (FAILING, marker.namespace, marker.created_at, marker.run_id),
+        (DUE_FAILING, "", marker.check_at, marker.run_id),
+    }
+
+
 def _bulk_rows(bulk: Bulk) -> set[IndexRow]:
     return {
         (BULKS, bulk.namespace, bulk.started_at, bulk.identity),
@@ -880,6 +893,7 @@ _ROWS: Final[dict[type, Callable[..., set[IndexRow]]]] = {
     StreamMeta: _stream_rows,
     Message: _message_rows,
     Flow: _flow_rows,
+    FailingMarker: _failing_rows,
     Bulk: _bulk_rows,
     Tally: _tally_rows,
     FlowMember: _member_rows,

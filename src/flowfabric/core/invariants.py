@@ -30,6 +30,7 @@ from flowfabric.core.records import (
     EdgeGroup,
     EscrowShare,
     Execution,
+    FailingMarker,
     Flow,
     FlowMember,
     FlowNode,
@@ -58,6 +59,7 @@ from flowfabric.core.records import (
     WorkerDeath,
     WorkerRegistration,
     execution_of_ticket,
+    failing_identity,
     key_for,
 )
 from flowfabric.core.rules.budgets.manage import exhausted_dimension
@@ -882,6 +884,8 @@ def owner_key(row: IndexRow) -> Key:
         return key_for(Notes, owner) if value == NOTES else key_for(Reply, member)
     if index == indexes.WAITPOINTS:
         return key_for(Waitpoint, f"{scope}/{member}")
+    if index in (indexes.FAILING, indexes.DUE_FAILING):
+        return key_for(FailingMarker, failing_identity(member))
     if index in _OF_KEYS:
         return member
     return key_for(_OWNERS.get(index, Execution), member)

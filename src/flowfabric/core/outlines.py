@@ -37,6 +37,7 @@ FIELDS_OF_CONDITION: Final = {
     "open": "phase",
     "retrying": _RETRYING,
     "held_back": "hold_back",
+    "failing": "failing",
     "flow_id": "flow_id",
     "parent_id": "parent",
     "schedule": "tags overlap",

@@ -24,6 +24,7 @@ from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Lane, WorkerRegistration, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.duties.entries import entries_of
+from flowfabric.engine.operations.failing import count_left_markers
 from flowfabric.engine.operations.retention_sweeps import SWEEPS
 from flowfabric.observability.metrics import Definition, Names
 
@@ -65,6 +66,8 @@ _MEANINGS: Final = {
     "A running run whose lease has expired also counts as `eligible`.",
     "ff_held_back{lane}": "Runs that a worker could not continue, and that wait for their next try. "
     "They also count as `blocked` or `eligible`.",
+    "ff_executions_failing": "Runs with a step, a compensation or a handler that has failed and "
+    "will be tried again.",
     "ff_workers{state}": "Registered workers by state: live, or silent if their heartbeat is overdue.",
     "ff_cancel_backlog_depth": "Members of cancelled flows that have not been cancelled yet.",
     "ff_message_backlog_depth": "Outbox messages that have not been delivered to other partitions yet.",
@@ -165,7 +168,7 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     now = await engine.store.now()
     counts = Counts(engine.store, lanes)
     # Count these first, so that long queues cannot use up the limit on rows and silence the alert.
-    held_back = await counts.held_back()
+    held_back, failing = await counts.held_back(), await counts.failing(engine)
     samples = [sample for state, index in STATES.items() for sample in await counts.by_lane(state, index)]
     samples += [
         Sample("ff_held_back", {"lane": lane}, count)
@@ -181,6 +184,7 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     last, trimmed = await engine.store.last_event(), await engine.store.trimmed_events()
     skipped = await engine.store.skipped_events() if hasattr(engine.store, "skipped_events") else 0
     unlabelled = {
+        "ff_executions_failing": failing,
         "ff_cancel_backlog_depth": await counts.of(indexes.DUE_MEMBER_CANCEL, ""),
         "ff_message_backlog_depth": await counts.of(indexes.DUE_MESSAGE, ""),
         "ff_event_log_position": last,
@@ -240,6 +244,14 @@ class Counts:
             lane = self._lanes.of(scope.split(SEPARATOR)[1])
             totals[lane] = totals.get(lane, 0) + await self.of(indexes.HELD_BACK, scope)
         return totals
+
+    async def failing(self, engine: Engine) -> int:
+        """Count the failing executions of all namespaces."""
+        total = 0
+        for namespace in await self._scopes(indexes.FAILING):
+            marked = await self.of(indexes.FAILING, namespace)
+            total += max(0, marked - await count_left_markers(engine, namespace))
+        return total
 
     async def _scopes(self, index: str) -> list[str]:
         scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)

@@ -16,7 +16,7 @@ import re
 import time
 from collections import OrderedDict
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeGuard
 
 from prometheus_client import (
     CollectorRegistry,
@@ -46,13 +46,14 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.flows import AddEdgesArgs, SetEdgeGroupPolicyArgs, SubmitFlowArgs
 from flowfabric.contracts.ids import minted_at_ms
-from flowfabric.contracts.journal import RecordStepArgs
+from flowfabric.contracts.journal import RecordSleepArgs, RecordStepArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, RenewLeaseArgs
 from flowfabric.contracts.quotas import (
     AdmissionConcurrencyExceeded,
     AdmissionRateExceeded,
     CheckAdmissionArgs,
 )
+from flowfabric.core.journal.roles import Role
 from flowfabric.engine.layers import Metered
 from flowfabric.util.user_warnings import LoggedWarning, listeners
 
@@ -109,6 +110,8 @@ _METRICS: Final = {
     "ff_execution_waiting_seconds{kind}": "Time from becoming due to the first claim, observed when the "
     "run ends.",
     "ff_execution_running_seconds{kind}": "Time under a lease over all attempts, observed when the run ends.",
+    "ff_step_failures_total{kind}": "Failed tries of steps and compensations, last ones included, and "
+    "attempts that a handler has failed outside its steps.",
     "ff_drift_total{kind}": "Recorded calls to which unchanged code has given other arguments.",
     "ff_warning_total{code}": "Warnings about code or configuration, with the repeats that are not logged.",
     "ff_worker_at_capacity_total": "Claims that filled the worker's last free slot or process.",
@@ -269,6 +272,8 @@ class Metrics:
 
     def answered(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
         """Update the metrics of leases, attempts, quotas, budgets and flows from a command's result."""
+        if _is_failed_try(command) and not isinstance(answer, BaseException):
+            self._count_for_kind("ff_step_failures_total", command.execution_id)
         match command, answer:
             case RenewLeaseArgs(), _:
                 outcome = "error" if isinstance(answer, BaseException) else "ok"
@@ -283,9 +288,7 @@ class Metrics:
                 pass
             case RecordStepArgs(drifted_calls=calls), _:
                 if calls:
-                    claim = self._claims.get(command.execution_id)
-                    kind = UNKNOWN if claim is None else self._kinds.of(claim.kind)
-                    self._series("ff_drift_total", kind).inc(len(calls))
+                    self._count_for_kind("ff_drift_total", command.execution_id, len(calls))
             case SetEdgeGroupPolicyArgs(policy=policy), _:
                 self._series("ff_edge_group_policy_total", policy.__struct_config__.tag).inc()
             case AddEdgesArgs(groups=groups) | SubmitFlowArgs(groups=groups), _:
@@ -293,6 +296,10 @@ class Metrics:
                     self._series("ff_edge_group_policy_total", group.policy.__struct_config__.tag).inc()
             case _:
                 self._count_attempts(command, answer, elapsed_s)
+
+    def _count_for_kind(self, name: str, execution_id: str, amount: int = 1) -> None:
+        claim = self._claims.get(execution_id)
+        self._series(name, UNKNOWN if claim is None else self._kinds.of(claim.kind)).inc(amount)
 
     def _count_attempts(self, command: Command[Any], answer: Any, elapsed_s: float) -> None:
         match command:
@@ -361,6 +368,7 @@ class Metrics:
         for outcome in ("completed", "failed", "expired"):
             self._series("ff_execution_ended_total", label, outcome)
         self._series("ff_drift_total", label)
+        self._series("ff_step_failures_total", label)
         return label
 
     def swept(self, duty: str, entries: int, elapsed_s: float) -> None:
@@ -406,6 +414,16 @@ class Metrics:
     def ended_late(self) -> None:
         """Record a server shutdown that interrupted unfinished requests."""
         self._series("ff_shutdown_timeout_total").inc()
+
+
+def _is_failed_try(command: Command[Any]) -> TypeGuard[RecordStepArgs | RecordSleepArgs | FailExecutionArgs]:
+    """Return whether a command is the one that reports a failed try of a step or of a handler's own code."""
+    if type(command) is RecordStepArgs:
+        # Only the failure of a step without retries has a duration. Other tries have entries of their own.
+        return command.role == Role.FAILURE and command.took_ms is not None
+    if type(command) is FailExecutionArgs:
+        return command.failed_step is not None or not command.failure_step
+    return type(command) is RecordSleepArgs and command.failed_try is not None
 
 
 def _waited_s(work: ClaimedWork) -> float | None:

@@ -249,6 +249,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "resume_execution",
         "revoke_answer",
         "revoke_lease",
+        "run_now",
         "start_bulk",
         "stop_bulk",
         "unblock_execution",

@@ -6,7 +6,8 @@ from flowfabric import errors
 from flowfabric.contracts.bulk import BulkAct, StartBulkArgs
 from flowfabric.contracts.declarations import DeleteDeclarationsArgs
 from flowfabric.contracts.deletions import DeleteExecutionArgs, DeleteFlowArgs
-from flowfabric.contracts.executions import ReplayExecutionArgs, SetExecutionTagsArgs
+from flowfabric.contracts.executions import DelayExecutionArgs, ReplayExecutionArgs, SetExecutionTagsArgs
+from flowfabric.contracts.failing import RunNowArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.journal import RecordStepArgs
@@ -27,6 +28,7 @@ from flowfabric.contracts.tags import WriteTagsArgs
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.contracts.workers import DeregisterWorkerArgs
 from flowfabric.testing.conformance.declarations import NUMBER, by_name, publishing, withdrawing
+from flowfabric.testing.conformance.failing import failing_try
 from flowfabric.testing.conformance.held_back import holding_back
 from flowfabric.testing.conformance.schedules import NAMED, PERIOD_MS, scheduling
 from flowfabric.testing.conformance.situations import signal
@@ -161,6 +163,15 @@ async def a_waiver(caller):
     await completed(caller, await claimed(caller, execution_id))
 
 
+async def a_failing_step_that_runs_now(caller):
+    claim, later = await started(caller), caller.bed.clock.now_ms + 3_600_000
+    named = {"execution_id": claim.execution_id, "fence": claim.fence, "attempt_index": 0}
+    await caller.ask(failing_try(claim, later))
+    await caller.ask(DelayExecutionArgs(**named, delay_until=later))
+    assert (await caller.ask(RunNowArgs(execution_id=claim.execution_id))).changed
+    await completed(caller, await claimed(caller, claim.execution_id))
+
+
 async def a_fork(caller):
     claim = await started(caller)
     named = {"execution_id": claim.execution_id, "fence": claim.fence, "attempt_index": 0}
@@ -223,6 +234,7 @@ SCENARIOS = [
     a_bulk_replay,
     a_fork,
     a_waiver,
+    a_failing_step_that_runs_now,
     a_lane_that_is_paused,
     a_lane_that_is_drained_and_disabled,
     a_worker_that_comes_and_goes,

@@ -28,12 +28,17 @@ from flowfabric.contracts.executions import (
     CancelExecutionArgs,
     CompleteExecutionArgs,
     CreateExecutionArgs,
+    DelayExecutionArgs,
+    ExecutionCancelled,
     ExecutionCreated,
     FailExecutionArgs,
+    PromoteDelayedArgs,
 )
+from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.flows import NewEdge, SubmitFlowArgs
 from flowfabric.contracts.ids import budget_id_of, quota_policy_id_of
 from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.journal import FailedTry, ReadJournalArgs, RecordSleepArgs
 from flowfabric.contracts.key_templates import KeyTemplate, TemplateField, TemplateMember
 from flowfabric.contracts.leases import (
     ClaimBatchArgs,
@@ -53,6 +58,7 @@ from flowfabric.contracts.questions import (
 )
 from flowfabric.contracts.quotas import AdmissionGranted, CheckAdmissionArgs, ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.reads import ReadExecutionStateArgs, ServerTimeArgs
+from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.schedules import CreateScheduleArgs, DescribeScheduleArgs, Overlap, ScheduleTiming
 from flowfabric.contracts.signals import (
     DeliverSignalArgs,
@@ -183,6 +189,19 @@ async def scheduled(engine: Engine, count: int) -> list[Round]:
         if (await engine.execute(DescribeScheduleArgs(**named))).next_at == due_at:  # else it came too late
             rounds.append(named)
     await asyncio.sleep(2 * DUE_IN_MS / 1_000)
+    return rounds
+
+
+async def failing(engine: Engine, count: int, *, is_due: bool = False) -> list[Round]:
+    """An execution whose step waits an hour for its next try. Another timer of it may be due."""
+    rounds, now = await claimed(engine, count), await engine.now()
+    failed = FailedTry(step="charge", number=1, error="Down")
+    named = [{**found, "attempt_index": 0} for found in rounds]
+    entry = {"name": "charge[0] try", "ordinal": 0, "role": "try", "failed_try": failed}
+    await all_of(engine, [RecordSleepArgs(**one, **entry, wake_at=now + TTL_MS) for one in named])
+    until = await engine.now() + DUE_IN_MS if is_due else now + TTL_MS
+    await all_of(engine, [DelayExecutionArgs(**one, delay_until=until) for one in named])
+    await asyncio.sleep(is_due * 2 * DUE_IN_MS / 1_000)
     return rounds
 
 
@@ -484,6 +503,28 @@ def end(round_: Round, number: int) -> Asked:
     return CancelExecutionArgs(**fields, **parts, reason="given up", source="lease_holder")
 
 
+def run_now_beside(rival: Callable[[Round, int], Asked]) -> Callable[[Round, int], Asked]:
+    """One sends the rival's command, and the others end the delay."""
+    return lambda round_, number: (
+        RunNowArgs(execution_id=round_["execution_id"]) if number % CONTESTANTS else rival(round_, number)
+    )
+
+
+def promote(round_: Round, number: int) -> Asked:
+    """What the timer of a delay sends."""
+    return PromoteDelayedArgs(execution_id=round_["execution_id"])
+
+
+def cancel(round_: Round, number: int) -> Asked:
+    """As an operator."""
+    return CancelExecutionArgs(execution_id=round_["execution_id"], reason="given up")
+
+
+def has_ended_a_delay(answer: Any) -> bool:
+    """Whether it is that of a ``run_now`` with an effect."""
+    return isinstance(answer, RunNowResult) and answer.changed
+
+
 def revoke(round_: Round, number: int) -> Asked:
     """The lease that somebody else holds."""
     return RevokeLeaseArgs(execution_id=round_["execution_id"], reason=f"by {number}")
@@ -662,6 +703,22 @@ async def nothing_waits(engine: Engine, rounds: list[Round]) -> None:
         assert state in (PublicState.ACTIVE, PublicState.WAITING)
 
 
+async def no_try_waits(engine: Engine, rounds: list[Round]) -> None:
+    """Neither the execution nor its journal has a delay left."""
+    await nothing_waits(engine, rounds)
+    now = await engine.now()
+    for found in rounds:
+        [entry] = (await engine.execute(ReadJournalArgs(execution_id=found["execution_id"]))).entries
+        assert entry.wake_at <= now
+
+
+async def each_stays_cancelled(engine: Engine, rounds: list[Round]) -> None:
+    """And none is failing."""
+    for found in rounds:
+        run = await engine.execute(ReadRunArgs(execution_id=found["execution_id"]))
+        assert (run.public_state, run.failing) == (PublicState.CANCELLED, None)
+
+
 async def one_is_admitted(engine: Engine, rounds: list[Round]) -> None:
     """In each round."""
     for found in rounds:
@@ -732,6 +789,21 @@ KINDS: dict[str, Kind] = {
     ),
     "wait": Kind(prepare=claimed, steps=(wait_and_signals,), wins=is_a(SignalAccepted), check=nothing_waits),
     "revoke": Kind(prepare=claimed, steps=(revoke,), wins=is_a(LeaseWasRevoked)),
+    "run now and claim": Kind(
+        prepare=failing, steps=(run_now_beside(claim),), wins=has_ended_a_delay, check=no_try_waits
+    ),
+    "run now and timer": Kind(
+        prepare=functools.partial(failing, is_due=True),
+        steps=(run_now_beside(promote),),
+        wins=has_ended_a_delay,
+        check=no_try_waits,
+    ),
+    "run now and cancellation": Kind(
+        prepare=failing,
+        steps=(run_now_beside(cancel),),
+        wins=is_a(ExecutionCancelled),
+        check=each_stays_cancelled,
+    ),
     "grant": Kind(prepare=created, steps=(grant,), wins=is_a(ClaimGrantIssued)),
     "create": Kind(prepare=nothing, steps=(create,), wins=is_a(ExecutionCreated)),
     "queue": Kind(prepare=nothing, steps=(enqueue, claim_head), wins=lambda answer: bool(answer.claims)),

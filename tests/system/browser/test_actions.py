@@ -4,6 +4,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.support.held_back import held_runs
+from tests.support.outage import failing_runs
 from tests.system.browser.site import PHONE, button, confirm, link, stop_clock
 
 pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
@@ -140,6 +141,25 @@ async def test_a_link_on_another_site_needs_no_second_sign_in(open_page, site):
     await page.goto(f"data:text/html,<a href='{site.address}/ui/lanes'>look</a>")
     await link(page, "look").click()
     await expect(page.locator("h1")).to_have_text("Lanes")
+
+
+@with_and_without_scripts
+async def test_the_overview_leads_to_failing_runs_and_runs_them_now(open_page, shop, scripts):
+    runs = await failing_runs(shop.ff, *(f"Down: order {number} timed out" for number in range(3)), "Refused")
+    page = await open_page("/", java_script_enabled=scripts)
+    await expect(page.locator("main h1")).to_contain_text("4 runs failing")
+    await page.locator("#failing tr", has_text="Down: order … timed out").get_by_text("Run now").click()
+    await expect(page.locator(".sheet h1")).to_have_text("Run 3 runs now?")
+    await confirm(page, "Run now")
+    await expect(page.locator("#flash")).to_contain_text("Ended the delay of 3 runs")
+    assert [await run.state() for run in runs] == ["waiting", "waiting", "waiting", "delayed"]
+
+    await link(page, "Refused").click()
+    await expect(page.locator("main tbody")).to_contain_text("step charge · next try in")
+    await link(page, "checkout").first.click()
+    await link(page, "Run now").click()
+    await confirm(page, "Run now")
+    await expect(page.locator("#flash")).to_contain_text("The delay of checkout has ended")
 
 
 @with_and_without_scripts

@@ -166,6 +166,7 @@ async def refusals(ff, task, run):
     with pytest.raises(errors.ExecutionNotEligible):
         await run.waive()
     await run.wait()
+    assert not await run.run_now()
     with pytest.raises(errors.ExecutionNotActive):
         await run.signal("late")
     return "refused"
@@ -240,7 +241,7 @@ async def acts_in_bulk(ff, task):
     await ff.submit_many("job", [1, 1])
     found = ff.runs(kind="job", since=DAY)
     assert await found.cost("customer") == {}
-    assert await found.waive() == 0
+    assert await found.waive() == await found.run_now() == 0
     counts = [await found.count(), await found.cancel(), await found.replay()]
     return counts + [await run.result() async for run in found]
 

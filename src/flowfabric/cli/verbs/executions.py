@@ -16,12 +16,11 @@ from flowfabric.cli.confirmation import counted, is_confirmed, is_interactive
 from flowfabric.cli.exits import OK, REFUSED, UsageError
 from flowfabric.cli.options import given_options, typed_flag
 from flowfabric.cli.output import (
-    end_progress,
     print_note,
-    print_progress,
     print_refusal,
     print_result,
     printable,
+    progress_line,
 )
 from flowfabric.cli.run_keys import run_with_key
 from flowfabric.cli.session import execute, open_engine, pages, run
@@ -30,6 +29,7 @@ from flowfabric.cli.values import json_payload
 from flowfabric.cli.verbs.lists import filter_of, shown_filter
 from flowfabric.cli.words import plain
 from flowfabric.client.bulk import complete_bulk
+from flowfabric.client.each_run import Progress, act_on_each, is_paged
 from flowfabric.contracts.blocking import (
     ExecutionPaused,
     ExecutionUnpaused,
@@ -39,6 +39,7 @@ from flowfabric.contracts.blocking import (
 from flowfabric.contracts.bulk import (
     BulkAct,
     BulkPreview,
+    BulkRefusal,
     BulkState,
     BulkView,
     PreviewBulkArgs,
@@ -53,6 +54,7 @@ from flowfabric.contracts.executions import (
     ExecutionReplayed,
     ReplayExecutionArgs,
 )
+from flowfabric.contracts.failing import RunNowResult
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.forks import ForkExecutionArgs
 from flowfabric.contracts.runs import ReadRunArgs
@@ -65,7 +67,7 @@ from flowfabric.errors import ExecutionNotEligible
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
@@ -140,12 +142,7 @@ def operate(arguments: Namespace) -> int:
         if len(ids) != 1:
             raise UsageError("--input takes exactly one id or --key, because each run has its own input.")
         fields |= run(_correction(arguments, ids[0]))
-    if bool(ids) == (selection != ExecutionFilter()):
-        raise UsageError(
-            f"{arguments.verb} takes either ids or a filter (such as --kind invoice)"
-            + (", but not both." if ids else ", and has got neither.")
-            + _meaning_of_reason(arguments)
-        )
+    require_ids_or_filter(arguments, selection)
     command_class, _, _ = ACTS[arguments.verb]
     commands = [command_class(execution_id=execution_id, **fields) for execution_id in ids]
     if not commands:
@@ -154,7 +151,17 @@ def operate(arguments: Namespace) -> int:
         return _waive_each(arguments, commands)
     if arguments.verb == BulkAct.DELETE and not arguments.yes and not _is_deletion_confirmed(arguments):
         return REFUSED
-    return run(_execute_each(arguments, commands))
+    return run(execute_each(arguments, commands))
+
+
+def require_ids_or_filter(arguments: Namespace, selection: ExecutionFilter) -> None:
+    """Raise ``UsageError`` unless a subcommand has either ids or a filter."""
+    if (has_ids := bool(arguments.execution_ids)) == (selection != ExecutionFilter()):
+        raise UsageError(
+            f"{arguments.verb} takes either ids or a filter (such as --kind invoice)"
+            + (", but not both." if has_ids else ", and has got neither.")
+            + _meaning_of_reason(arguments)
+        )
 
 
 def _meaning_of_reason(arguments: Namespace) -> str:
@@ -202,7 +209,7 @@ def _waive_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
     if not shown or not (arguments.yes or is_confirmed(f"{counted(len(shown))}.", ACTS[BulkAct.WAIVE][1])):
         return code or REFUSED
     arguments.execution_ids = list(shown)
-    return run(_execute_each(arguments, list(shown.values()))) or code
+    return run(execute_each(arguments, list(shown.values()))) or code
 
 
 def _note_effects(parts: list[BulkPreview]) -> None:
@@ -238,7 +245,8 @@ def delete_flow(arguments: Namespace, flow_id: str) -> int:
     return print_result(arguments, deleted, f"deleted the flow {flow_id} with {counted(deleted.executions)}")
 
 
-async def _execute_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
+async def execute_each(arguments: Namespace, commands: list[Command[Any]]) -> int:
+    """Execute one command for each of the given ids, print the results, and return the exit code."""
     async with open_engine(arguments) as engine:
         results = await engine.execute_many(commands)
     code = OK
@@ -282,12 +290,19 @@ def _act_on_filter(arguments: Namespace, selection: ExecutionFilter) -> int:
     bulk = run(_complete(arguments, request, count)) if count else None
     count = 0 if bulk is None else bulk.done
     print_result(arguments, {"count": count}, f"{done} {counted(count)}")
-    if bulk is None or not (bulk.refused or bulk.state is BulkState.STOPPED):
+    if bulk is None:
         return OK
-    for refusal in bulk.refusals:
+    print_refusals(bulk.refusals)
+    if isinstance(bulk, BulkView) and (bulk.refused or bulk.state is BulkState.STOPPED):
+        print_note(f"bulk action {bulk.bulk_id} is {bulk.state}; {bulk.refused} refused")
+        return REFUSED
+    return REFUSED if bulk.refused else OK
+
+
+def print_refusals(refusals: Iterable[BulkRefusal]) -> None:
+    """Print a note for each run that an action on a filter could not change."""
+    for refusal in refusals:
         print_note(printable(f"{refusal.execution_id}: {refusal.message} [{refusal.code}]"))
-    print_note(f"bulk action {bulk.bulk_id} is {bulk.state}; {bulk.refused} refused")
-    return REFUSED
 
 
 async def _prepare(arguments: Namespace, selection: ExecutionFilter) -> tuple[StartBulkArgs, int, int]:
@@ -344,24 +359,21 @@ async def _require_reason_as_note(engine: AnyEngine, request: StartBulkArgs) -> 
         )
 
 
-async def _complete(arguments: Namespace, request: StartBulkArgs, count: int) -> BulkView:
-    has_progress = False
-
-    def show_progress(bulk: BulkView) -> None:
-        nonlocal has_progress
-        has_progress = True
-        print_progress(f"{ACTS[request.act][2]} {bulk.done} of {count}")
-
+async def _complete(arguments: Namespace, request: StartBulkArgs, count: int) -> BulkView | Progress:
     async with open_engine(arguments) as engine:
-        try:
-            return await complete_bulk(engine, request, show_progress)
-        except asyncio.CancelledError:
-            # On Ctrl-C, stop the bulk action explicitly. Otherwise the workers would continue it to the end.
-            await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
-            raise
-        finally:
-            if has_progress:
-                end_progress()
+        with progress_line() as show:
+
+            def show_progress(sofar: BulkView | Progress) -> None:
+                show(f"{ACTS[request.act][2]} {sofar.done} of {count}")
+
+            if is_paged(request):
+                return await act_on_each(engine, request, show_progress)
+            try:
+                return await complete_bulk(engine, request, show_progress)
+            except asyncio.CancelledError:
+                # On Ctrl-C, stop the bulk action. Otherwise the workers would continue it to the end.
+                await engine.execute(StopBulkArgs(bulk_id=request.bulk_id, reason="interrupted"))
+                raise
 
 
 def _result_line(execution_id: str, result: Any) -> str:
@@ -372,6 +384,16 @@ def _result_line(execution_id: str, result: Any) -> str:
             return f"{execution_id} is rolling back, and will end when the rollback is complete"
         case ExecutionsDeleted(executions=count):
             return f"deleted {execution_id}" + (f" and {counted(count - 1)} below it" if count > 1 else "")
+        case RunNowResult(changed=True):
+            return f"ended the delay of {execution_id}, which is {plain(result.public_state)}"
+        case RunNowResult(public_state=PublicState.DELAYED):
+            return (
+                f"left {execution_id} unchanged: it waits for no start and no try; --skip-sleep ends a sleep"
+            )
+        case RunNowResult():
+            return (
+                f"left {execution_id} unchanged: it is {plain(result.public_state)}, and has no delay to end"
+            )
         case ExecutionWaived():
             return f"waived {execution_id}, which is {plain(result.public_state)}"
         case ExecutionPaused():

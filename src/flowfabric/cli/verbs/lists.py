@@ -14,12 +14,14 @@ from flowfabric.cli.words import plain
 from flowfabric.client.text_search import unreadable_note
 from flowfabric.contracts.filters import ExecutionFilter, state_condition
 from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, ListExecutionSummariesArgs
-from flowfabric.contracts.states import state_word
+from flowfabric.contracts.states import PublicState, state_word
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
 
 if TYPE_CHECKING:
     from argparse import Namespace
+
+    from flowfabric.contracts.failing import FailingTry
 
 
 async def list_executions(arguments: Namespace) -> int:
@@ -67,7 +69,7 @@ async def list_executions(arguments: Namespace) -> int:
             str(entry.priority),
             shown_age(entry.created_at, now),
             shown_age(entry.ended_at, now),
-            "; ".join(filter(None, (entry.blocking_detail, entry.reason))),
+            _why(entry),
         ]
         for entry in rows
     ]
@@ -76,6 +78,19 @@ async def list_executions(arguments: Namespace) -> int:
     if selection.contains is None:
         del document["searched"], document["unreadable"]
     return print_page(arguments, document, lines, cursor)
+
+
+def _why(entry: ExecutionSummary) -> str:
+    if (failing := entry.failing) is None:
+        return "; ".join(filter(None, (entry.blocking_detail, entry.reason)))
+    blocked = "" if entry.public_state is PublicState.DELAYED else entry.blocking_detail
+    return "; ".join(filter(None, (blocked, shown_try(failing))))
+
+
+def shown_try(failing: FailingTry) -> str:
+    """Format a failing run's next try, step and error."""
+    step = f" of {failing.step}" if failing.step else ""
+    return f"next try{step} at {shown_time(failing.next_try_at)}; {failing.error}"
 
 
 def filter_of(arguments: Namespace) -> ExecutionFilter:
@@ -95,6 +110,7 @@ def filter_of(arguments: Namespace) -> ExecutionFilter:
         open=arguments.open,
         retrying=arguments.retrying,
         held_back=arguments.held_back,
+        failing=arguments.failing,
     )
     return selection if arguments.state is None else replace(selection, **state_condition(arguments.state))
 
@@ -119,5 +135,6 @@ def shown_filter(selection: ExecutionFilter) -> str:
         "--open": selection.open,
         "--retrying": selection.retrying,
         "--held-back": selection.held_back,
+        "--failing": selection.failing,
     }
     return shlex.join(words + [flag for flag, is_set in switches.items() if is_set])

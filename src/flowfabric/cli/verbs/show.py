@@ -25,6 +25,7 @@ from flowfabric.cli.values import decoded_json
 from flowfabric.cli.verbs.events import format_event, shown_details
 from flowfabric.cli.verbs.history import step_lines
 from flowfabric.cli.verbs.journal import JOURNAL_HEADERS, is_handlers_entry, journal_rows
+from flowfabric.cli.verbs.lists import shown_try
 from flowfabric.cli.verbs.submissions import run_to_wire
 from flowfabric.cli.words import plain, plain_details, shown_failure
 from flowfabric.contracts.base import Command
@@ -71,7 +72,7 @@ ROWS_SHOWN: Final = 10
 TRACEBACK_LINES: Final = 6
 SUMMARY_CHARS: Final = 500
 FAILED_STATES: Final = (PublicState.FAILED, PublicState.EXPIRED)
-OUTCOME_FIELDS: Final = ("key", "running step", "failure", "failed in step", "cancelled because")
+OUTCOME_FIELDS: Final = ("key", "running step", "failing", "failure", "failed in step", "cancelled because")
 ONLY_WITH_ALL: Final = frozenset(
     {"phase", "ownership", "eligibility", "blocking reason", "attempt state", "outcome"}
 )
@@ -276,6 +277,7 @@ def _fields(report: Report, now: int) -> list[tuple[str, object]]:
         ("state", plain(vector.public_state)),
         ("key", view.idempotency_key),
         *(("running step", _running(step, now)) for step in view.running_steps),
+        *(("failing", shown_try(failing)) for failing in [view.failing] if failing),
         ("phase", plain(vector.lifecycle_phase)),
         ("ownership", plain(vector.ownership_state)),
         ("eligibility", plain(vector.eligibility_state)),

@@ -49,6 +49,8 @@ class Run(Twin[AsyncRun[T]]):
     """Cancel the run."""
     replay = journalled(AsyncRun.replay)
     """Replay a run that has ended, with the same id, idempotency key and parent."""
+    run_now = journalled(AsyncRun.run_now)
+    """End the delay before the run's start or its next try, and return whether there was one."""
     waive = journalled(AsyncRun.waive)
     """Let a run that only strictness holds back continue at once, as in an ordinary app."""
     delete = journalled(AsyncRun.delete)
@@ -205,6 +207,8 @@ class Runs(Twin[AsyncRuns]):
     """Replay the matching runs that have ended, and return how many were replayed."""
     cancel = journalled(AsyncRuns.cancel)
     """Cancel the matching runs that have not ended, and return how many were cancelled."""
+    run_now = journalled(AsyncRuns.run_now)
+    """End the delays of the matching runs, and return how many had one; see ``Run.run_now``."""
     waive = journalled(AsyncRuns.waive)
     """Waive the matching runs that only strictness holds back, and return how many; see ``Run.waive``."""
     delete = journalled(AsyncRuns.delete)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from flowfabric.core.journal.roles import call_digest
+from flowfabric.core.journal.roles import JournalKey, call_digest, key_of_label
 
 
 class Flag(IntFlag):
@@ -74,6 +74,15 @@ class Splice(msgspec.Struct, array_like=True, frozen=True):
 
     Each has a digest of its key, and one of its *place*: its name and the step or wait before it.
     """
+
+
+def cancellations(value: bytes | None) -> list[tuple[JournalKey, bool]]:
+    """Return the calls whose events an entry of the order has, each with whether it was cancelled."""
+    try:
+        events = decode_splice(value or b"").events
+    except msgspec.DecodeError:  # A timer has no events.
+        return []
+    return [(key, bool(one.flags & Flag.CANCELLED)) for one in events if (key := key_of_label(one.key))]
 
 
 def key_digest(key: str) -> int:

@@ -13,6 +13,7 @@ from flowfabric.core.records.budgets import *
 from flowfabric.core.records.children import *
 from flowfabric.core.records.declarations import *
 from flowfabric.core.records.executions import *
+from flowfabric.core.records.failing import *
 from flowfabric.core.records.flows import *
 from flowfabric.core.records.forks import *
 from flowfabric.core.records.journal import *

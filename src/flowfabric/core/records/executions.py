@@ -24,6 +24,7 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core.records.base import SHORT_NAMES, Record, in_order
+from flowfabric.core.records.failing import FailingCall
 from flowfabric.core.records.locks import LockUse, OverlapUse, StoppingHandler, lock_identity
 from flowfabric.core.records.retention import RetentionHold
 from flowfabric.core.records.rounds import PendingRestart, Round
@@ -636,6 +637,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """None until the first restart."""
     places: int | None = None
     """How many executions may hold the lock while this one does. None counts as one."""
+    failing: tuple[FailingCall, ...] = ()
+    """The calls that will be tried again, in the order of their first failures; see ``FailingMarker``."""
 
     def __post_init__(self) -> None:
         if self.tags:

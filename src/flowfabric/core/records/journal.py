@@ -42,7 +42,7 @@ class JournalRecord(Record):
     follows_state: bool = False
     """Whether the handler had read its lock's state before it recorded the entry."""
     ended_at: int | None = None
-    """The time at which a step failed, if that was before ``recorded_at``."""
+    """The time at which a step failed or a sleep began, if that was before ``recorded_at``."""
     is_on_end: bool = False
     sequence: tuple[int, int] | None = None
     attempt_index: int | None = None

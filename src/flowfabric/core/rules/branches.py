@@ -67,6 +67,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import applies_to, denies, fits, fits_once_settled
 from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.journal import GIVEN_UP, has_entries, journal_entry, journal_wait
+from flowfabric.core.rules.shared.failing import note_progress
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
@@ -218,6 +219,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
         execution.awaited_signals = tuple(dict.fromkeys(wait.signal_name for wait in args.queued))
     else:
         reset_lost_leases(execution)
+        note_progress(work, execution)
         execution.expects_compensation = False
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
     if args.is_cached and has_entries(work, execution, args.cached_entries):

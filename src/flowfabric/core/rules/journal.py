@@ -43,6 +43,7 @@ from flowfabric.core.records import (
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.call_reports import report_calls
 from flowfabric.core.rules.rollback.children import report_compensations
+from flowfabric.core.rules.shared.failing import note_ended_calls, note_failed_try, note_progress
 from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.locks import note_use_of_state
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
@@ -153,6 +154,8 @@ def _record(
             _count_compensation(work, work.edit(execution), entry)
         if step is not None:
             _apply_step_effects(work, execution, step)
+        if (failed_try or execution.failing) and not must_stop:
+            _update_failing(work, args, role)
         if execution.expects_compensation and role in (Role.STEP, Role.SLEEP, Role.TRY):
             work.edit(execution).expects_compensation = False
         if execution.has_unchecked_input and execution.rollback is None:
@@ -169,6 +172,17 @@ def _record(
             requested_kind=role or kind,
         )
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop, era=era)
+
+
+def _update_failing(work: Work, args: RecordStepArgs | RecordSleepArgs, role: str) -> None:
+    """Note what a new entry shows: a failed try, the end of failing calls, or the handler's progress."""
+    if isinstance(args, RecordStepArgs):
+        labels = filter(None, (f"{args.name}[{args.ordinal}]", args.ends_group, *args.given_up))
+        note_ended_calls(work, work.execution(args.execution_id), labels)
+    elif args.failed_try is not None:
+        note_failed_try(work, work.execution(args.execution_id), args)
+    if role in (Role.STEP, Role.SLEEP):
+        note_progress(work, work.execution(args.execution_id))
 
 
 def _sequence(work: Work, execution: Execution) -> tuple[int, int] | None:

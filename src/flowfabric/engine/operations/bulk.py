@@ -77,18 +77,18 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
-    example_ids, times, children, merged = list[str](), list[int](), 0, 0
+    ids, times, children, merged = list[str](), list[int](), 0, 0
     effects = Counter[str]()
     async for matches in scan.batches(PREVIEWED_FIELDS):
         selected, skipped = await _select(search, args.act, criteria, matches)
         selected = selected if args.as_of is None else _existing_at(args.as_of, selected)
-        example_ids += [one.execution_id for one in selected[: EXAMPLES - len(example_ids)]]
+        ids += [one.execution_id for one in selected]
         times += map(ended_or_created_at, selected)
         children += skipped
         merged += sum(one.overlap.submissions > 1 for one in selected if one.overlap is not None)
         if args.act is BulkAct.WAIVE:
             effects.update(one.if_waived for one in selected)
-    examples = await search.load(example_ids)
+    examples = await search.load(ids[:EXAMPLES])
     return BulkPreview(
         count=len(times),
         exact=scan.next_cursor is None,
@@ -97,6 +97,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         next_cursor=scan.next_cursor,
         children_left_out=children,
         merged=merged,
+        execution_ids=tuple(ids) if args.with_ids else (),
         effects=tuple(
             WaiverEffect(if_waived=text, count=count) for text, count in effects.most_common(EFFECTS_MAX)
         ),
@@ -180,7 +181,7 @@ async def _act(
     """Apply a bulk action to a batch, and return each execution's outcome or error."""
     if request.act is not BulkAct.DELETE:
         return await engine.execute_many_direct(
-            [(_command(request, *one), envelope) for one in batch.items()]
+            [(bulk_command(request, *one), envelope) for one in batch.items()]
         )
     results = await delete_executions(engine, list(batch), _reason(request), envelope)
     # An execution that is gone was deleted by an interrupted round, or along with another execution.
@@ -287,7 +288,8 @@ def _reason(request: StartBulkArgs) -> str:
     return request.reason or f"bulk action {request.bulk_id}"
 
 
-def _command(request: StartBulkArgs, execution_id: str, generation: int) -> Command[Any]:
+def bulk_command(request: StartBulkArgs, execution_id: str, generation: int) -> Command[Any]:
+    """Return the command with which a bulk action, other than a deletion, changes one execution."""
     reason = _reason(request)
     match request.act:
         case BulkAct.REPLAY:

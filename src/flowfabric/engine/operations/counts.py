@@ -32,6 +32,7 @@ from flowfabric.core.outlines import FIELDS_OF_CONDITION
 from flowfabric.core.records import Tally, TallyRow, tally_identity
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.cursors import format_cursor
+from flowfabric.engine.operations.failing import failing_reasons
 from flowfabric.engine.operations.lists import (
     EXAMINED_PER_CALL,
     INDEXES_OF_STATE,
@@ -135,6 +136,7 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
         retrying=await _capped_count(search, replace(criteria, retrying=True), args.rows_max),
         lanes=tuple(lanes),
         held_back=await _capped_count(search, replace(criteria, held_back=True), args.rows_max),
+        failing=await _capped_count(search, replace(criteria, failing=True), args.rows_max),
     )
 
 
@@ -146,6 +148,7 @@ async def _by_state(search: Search, criteria: ExecutionFilter, rows_max: int) ->
         or criteria.parent_id
         or criteria.reason
         or criteria.held_back
+        or criteria.failing
     ):
         # These filters usually match few executions, so one search gives the counts of all states.
         scan = await search.scan(criteria, None, rows_max)
@@ -210,7 +213,10 @@ async def list_failure_reasons(
     criteria = ExecutionFilter(since=args.since, until=args.until, kind=args.kind).at(
         await engine.store.now()
     )
-    groups = await _failures_by_reason(await Search.begin(engine, envelope.namespace), criteria)
+    search = await Search.begin(engine, envelope.namespace)
+    if args.failing:
+        return tuple((await failing_reasons(search, criteria))[: args.limit])
+    groups = await _failures_by_reason(search, criteria)
     groups.sort(key=lambda group: (len(group[0]), group[0][0]), reverse=True)
     del groups[max(args.limit, REASONS_MAX) :]
     samples = [[member for _, member in (*rows[:EXAMPLES], rows[-1])] for rows, _ in groups]

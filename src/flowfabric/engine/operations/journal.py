@@ -74,7 +74,7 @@ async def read_journal(engine: Context, args: ReadJournalArgs, envelope: Envelop
         wanted = (
             rows
             if args.with_order
-            else [row for row in rows if not is_order_name(_name_and_ordinal(row[1])[0])]
+            else [row for row in rows if not is_order_name(name_and_ordinal(row[1])[0])]
         )
         entries += await _entries(engine, wanted, {})
         if len(rows) < PAGE_ENTRIES:
@@ -100,7 +100,7 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     rows = await engine.store.read_index(JOURNAL, scope, after=after, limit=PAGE_ENTRIES)
     steps = []
     for recorded_at, identity in rows:
-        name, ordinal = _name_and_ordinal(identity)
+        name, ordinal = name_and_ordinal(identity)
         if not is_order_name(name):
             steps.append(StepInfo(name=unescape(name), ordinal=ordinal, recorded_at=recorded_at))
     return StepsPage(
@@ -108,7 +108,7 @@ async def list_steps(engine: Context, args: ListStepsArgs, envelope: Envelope) -
     )
 
 
-def _name_and_ordinal(identity: str) -> tuple[str, int]:
+def name_and_ordinal(identity: str) -> tuple[str, int]:
     """Split a journal entry's identity into the step name and the call number for that name."""
     _, _, ordinal, name = identity.split("/", 3)
     return name, int(ordinal)
@@ -145,7 +145,12 @@ def read_ahead(engine: Context, execution_ids: Iterable[str], worker_instance_id
 async def with_journal(claim: ClaimedWork, journals: Journals) -> ClaimedWork:
     """Return the claim with its prefetched journal attached, if there is one."""
     reading = journals.get((claim.execution_id, claim.attempt_id, claim.lease_epoch))
-    return claim if reading is None else replace(claim, **await reading)
+    if reading is None:
+        return claim
+    fields, claimed_at = await reading, claim.lease_expires_at - claim.lease_ttl_ms
+    # ``run_now`` needs no lease, so it may have ended the delay of a try since the journal was read.
+    is_current = not any(one.failed_try and one.wake_at > claimed_at for one in fields.get("journal", ()))
+    return replace(claim, **fields) if is_current else claim
 
 
 async def _wait_entry(engine: Context, execution: Execution) -> dict[str, Any]:

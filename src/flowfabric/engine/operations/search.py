@@ -433,6 +433,8 @@ class Search:
             return Plan(self.everywhere(indexes.TAGGED, term), order=BY_SUBMISSION)
         if criteria.flow_id is not None:
             return Plan([], is_queue=True)
+        if criteria.failing:
+            return self._plan_failing(criteria)
         if criteria.held_back:
             return await self._plan_held_back(criteria)
         if criteria.parent_id is not None and criteria.state in FAILED_STATES and await self._has_kinds():
@@ -462,6 +464,12 @@ class Search:
             plans.insert(0 if is_rare else len(plans), by_state)
         sizes = [await self._size_of(plan) for plan in plans]
         return plans[sizes.index(min(sizes))]
+
+    def _plan_failing(self, criteria: ExecutionFilter) -> Plan:
+        # The rows cover no condition, because an earlier release may have left them.
+        is_possible = criteria.state is None or criteria.state in INDEXES_OF_STATE
+        since = None if criteria.since is None else int(criteria.since)
+        return Plan(self.everywhere(indexes.FAILING) if is_possible else [], since=since, order=BY_SUBMISSION)
 
     async def _plan_held_back(self, criteria: ExecutionFilter) -> Plan:
         scopes = []
@@ -701,6 +709,7 @@ async def summarize(
             reason_id=filters.reason_id_of(execution),
             failure_step=filters.failure_step_of(execution),
             idempotency_key=execution.idempotency_key or None,
+            failing=filters.failing_try_of(execution),
             input_preview=previews.get(execution.execution_id),
         )
         for execution in executions

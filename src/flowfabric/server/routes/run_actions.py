@@ -1,4 +1,4 @@
-"""Routes below ``/v1/runs`` that cancel, replay, waive and delete a run."""
+"""Routes below ``/v1/runs`` that cancel, replay, waive and delete a run, or end its delay."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from flowfabric.client.corrections import InputForm
 from flowfabric.client.documents import NO_VALUE, RunAnswer, given_call, run_document
 from flowfabric.contracts.deletions import DeleteExecutionArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
+from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.runs import ReadRunArgs
 from flowfabric.contracts.waivers import WaiveExecutionArgs
 from flowfabric.handlers import encode_by_name
@@ -33,6 +34,14 @@ class WaiveOptions(msgspec.Struct, forbid_unknown_fields=True):
     """The reason for waiving strictness for a run."""
 
     reason: str | None = None
+
+
+class RunNowOptions(msgspec.Struct, forbid_unknown_fields=True):
+    """The options for ending a run's delay."""
+
+    reason: str | None = None
+    skip_sleep: bool = False
+    """Whether to end the run's current sleeps too."""
 
 
 class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
@@ -109,6 +118,23 @@ async def waive_run(request: ApiRequest) -> Response:
     execution_id, options = request.path_id("execution_id"), await request.document(WaiveOptions)
     await request.execute(WaiveExecutionArgs(execution_id=execution_id, reason=options.reason or ""))
     return await _run_response(request, execution_id)
+
+
+@plain_route(
+    "POST",
+    "/v1/runs/{execution_id}/run-now",
+    "run_now",
+    body=RunNowOptions,
+    is_body_optional=True,
+    returns=RunNowResult,
+)
+async def run_now(request: ApiRequest) -> Response:
+    """End the delay before a run's start or its next try, and answer whether there was one."""
+    execution_id, options = request.path_id("execution_id"), await request.document(RunNowOptions)
+    command = RunNowArgs(
+        execution_id=execution_id, skip_sleep=options.skip_sleep, reason=options.reason or ""
+    )
+    return request.respond(await request.execute(command))
 
 
 @plain_route(

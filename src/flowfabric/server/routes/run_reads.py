@@ -16,6 +16,7 @@ from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.logs import LogsPage, ReadLogsArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.steps import ReadStepsArgs, StepOrder
+from flowfabric.core.filters import failing_try_of
 from flowfabric.core.projection import project
 from flowfabric.core.state import public_state
 from flowfabric.engine.operations.search import list_page
@@ -142,4 +143,5 @@ def _summary_of(execution: Execution) -> RunSummary:
         public_state=public_state(execution),
         idempotency_key=execution.idempotency_key or None,
         attempts=execution.attempt_count,
+        failing=failing_try_of(execution),
     )

@@ -90,6 +90,7 @@ _DESCRIPTIONS: Final = {
     "contains": "a text in the input or result, ignoring case; only lists and exports accept it",
     "changed_after": "like since, but applied to the latest state change",
     "held_back": "if true, only runs that a worker could not continue",
+    "failing": "if true, only runs with a step, a compensation or a handler that will be tried again",
     "reason": "a substring of the reason",
     "families": "comma-separated event families",
 }

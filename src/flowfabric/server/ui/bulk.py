@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from flowfabric.client.each_run import Progress, act_on_each, is_paged
 from flowfabric.contracts.bulk import (
     BulkAct,
     BulkState,
@@ -80,19 +81,21 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
         at_once = parse_unsigned(submitted, PAGE_ROWS_MAX)
         if at_once is None and submitted != "all":
             raise refused(400, f"The concurrency must be 'all' or a whole number up to {PAGE_ROWS_MAX:,}.")
-        started = await request.execute(
-            StartBulkArgs(
-                bulk_id=request.request_id or new_uuid4(),
-                namespace=namespaces[0],
-                act=bulk_act,
-                filter=conditions,
-                keep_journal=request.form.get("journal") == "keep",
-                trust_journal=request.form.get("journal") == "trust",
-                at_once=at_once,
-                reason=reason,
-                as_of=as_of,
-            )
+        bulk = StartBulkArgs(
+            bulk_id=request.request_id or new_uuid4(),
+            namespace=namespaces[0],
+            act=bulk_act,
+            filter=conditions,
+            keep_journal=request.form.get("journal") == "keep",
+            trust_journal=request.form.get("journal") == "trust",
+            at_once=at_once,
+            reason=reason,
+            as_of=as_of,
         )
+        if is_paged(bulk):
+            progress = await act_on_each(request, bulk)
+            return paged_message(f"{number(progress.done, 'run')} {_PAST_TENSE[bulk_act]}", progress)
+        started = await request.execute(bulk)
         message = f"{number(started.done, 'run')} {_PAST_TENSE[bulk_act]}"
         message += " so far" if started.state is BulkState.RUNNING else ""
         message += f", {started.refused:,} refused." if started.refused else "."
@@ -123,6 +126,13 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     ]
     is_complete = preview.exact and len(ids) == preview.count
     return await with_replay_choices(request, dialog, ids, is_complete=is_complete)
+
+
+def paged_message(summary: str, progress: Progress) -> FlashMessage:
+    """Return the message after an action that has no progress page to list its refusals."""
+    if not progress.refused:
+        return FlashMessage(f"{summary}.")
+    return FlashMessage(f"{summary}, {progress.refused:,} refused. {progress.refusals[0].message}")
 
 
 async def _progress(request: PageRequest) -> BulkView:

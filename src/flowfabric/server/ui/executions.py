@@ -39,6 +39,7 @@ FILTERS: Final = (
     "schedule",
     "open",
     "held_back",
+    "failing",
     "idempotency_key",
     "parent",
 )
@@ -62,8 +63,9 @@ def filter_query(request: PageRequest) -> dict[str, Any]:
     if "state" in query:
         state = str(parse_state(query.pop("state")))
         query = ({"open": "true"} if state == "open" else {"state": state}) | query
-    if query.get("held_back", "").lower() in ("false", "0"):
-        del query["held_back"]  # It is no condition, so the page must not show it as one.
+    for name in ("held_back", "failing"):
+        if query.get(name, "").lower() in ("false", "0"):
+            del query[name]  # It is no condition, so the page must not show it as one.
     if text := query.pop("contains", "").strip():
         query["contains"] = text  # Pasted text often has a space at its end.
     return query
@@ -113,7 +115,11 @@ async def executions(request: PageRequest) -> Context:
 async def _counts(request: PageRequest, listing: ListExecutionSummariesArgs, state: str) -> Context:
     """Count each state under the list's other conditions."""
     conditions = listing.filter
-    rows_max = PAGE_ROWS_MAX if conditions.required_tags or conditions.flow_id else ROWS_COUNTED
+    rows_max = (
+        PAGE_ROWS_MAX
+        if conditions.required_tags or conditions.flow_id or conditions.failing
+        else ROWS_COUNTED
+    )
     if conditions.parent_id:
         rows_max = CHILDREN_COUNTED
     counting = CountStatesArgs(
@@ -126,7 +132,11 @@ async def _counts(request: PageRequest, listing: ListExecutionSummariesArgs, sta
     # more rows than the query counted.
     if is_complete or counts[state].count < len(listed.executions):
         counts[state] = CappedCount(count=len(listed.executions), exact=is_complete)
-    return {"counts": {name: counts[name] for name in ("", *STATES)}, "held_back": counted.held_back}
+    return {
+        "counts": {name: counts[name] for name in ("", *STATES)},
+        "held_back": counted.held_back,
+        "failing": counted.failing,
+    }
 
 
 async def _progress(request: PageRequest, listing: ListExecutionSummariesArgs) -> Context:
@@ -140,6 +150,7 @@ async def _progress(request: PageRequest, listing: ListExecutionSummariesArgs) -
         "progress": progress,
         "counts": dict.fromkeys(("", *STATES), unknown),
         "held_back": unknown,
+        "failing": unknown,
         "live": None,
     }
 

@@ -1,13 +1,16 @@
-"""The overview page: failures by reason, stalled queues, and open questions."""
+"""The overview page: failing and failed runs by reason, stalled queues, and open questions."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Final
 
+from msgspec.structs import replace
+
 from flowfabric.contracts.bulk import BulkState, ListBulksArgs
 from flowfabric.contracts.counts import CappedCount, CountStatesArgs, ListFailureReasonsArgs
 from flowfabric.contracts.filters import ExecutionFilter, parse_since
+from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs
@@ -20,6 +23,9 @@ from flowfabric.server.ui.routing import RECENT, Context, page
 BARS_MAX: Final = 100
 BAR_MINUTES: Final = (1, 5, 15, 60, 120, 720)
 
+FAILING: Final = ListFailureReasonsArgs(failing=True, limit=PAGE_ROWS_MAX)
+FAILING_SHOWN: Final = 50
+
 
 @page("", "overview", "list_failure_reasons", probe=live_workers, query=("since",))
 async def overview(request: PageRequest) -> Context:
@@ -29,9 +35,10 @@ async def overview(request: PageRequest) -> Context:
     charted_ms = min(max(0, request.now - since_ms), BARS_MAX * BAR_MINUTES[-1] * MINUTE_MS)
     minutes = next(minutes for minutes in BAR_MINUTES if charted_ms <= BARS_MAX * minutes * MINUTE_MS)
     completions = ExecutionFilter(state=PublicState.COMPLETED, since=since_ms)
-    series, reasons, counted, stalled, failures = await asyncio.gather(
+    series, reasons, failing, counted, stalled, failures = await asyncio.gather(
         request.read(ReadTalliesArgs(since=request.now - charted_ms, minutes=minutes)),
         request.read(ListFailureReasonsArgs(since=since)),
+        request.read(FAILING),
         request.read(CountStatesArgs(filter=completions, by_lane=False)),
         stalled_queues(request),
         _count_failures(request),
@@ -53,6 +60,8 @@ async def overview(request: PageRequest) -> Context:
         "has_more_reasons": len(reasons) == ListFailureReasonsArgs().limit,
         "since": since,
         "reasons": reasons,
+        "failing": failing[:FAILING_SHOWN],
+        "failing_count": replace(total(failing), exact=total(failing).exact and len(failing) < FAILING.limit),
         "all_failures": failures if has_older_failures else {},
         "chart": chart if any(bars.ended) else None,
         "counts": await request.read(OPEN_WORK),

@@ -6,7 +6,7 @@ import asyncio
 import base64
 import inspect
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote, quote_plus, unquote
@@ -119,6 +119,10 @@ class PageRequest(ApiRequest):
         """Execute a command, requiring the same roles as the HTTP API."""
         self.principal.require(roles_for(operation_name(type(command))))
         return await super().execute(command)
+
+    async def execute_many(self, commands: Sequence[Command[R]]) -> list[R | BaseException]:
+        """Execute commands together, and return a result or an exception for each."""
+        return await asyncio.gather(*map(self.execute, commands), return_exceptions=True)
 
     async def read(self, command: Command[R | None]) -> R:
         """Execute a read command and return its result, raising a 404 error if the result is None.

@@ -20,6 +20,7 @@ from flowfabric.testing.conformance.budgets import BudgetConformance  # noqa: E4
 from flowfabric.testing.conformance.commands import CommandConformance  # noqa: E402
 from flowfabric.testing.conformance.declarations import DeclarationConformance  # noqa: E402
 from flowfabric.testing.conformance.events import FeedConformance  # noqa: E402
+from flowfabric.testing.conformance.failing import FailingConformance  # noqa: E402
 from flowfabric.testing.conformance.fences import FenceConformance  # noqa: E402
 from flowfabric.testing.conformance.flows import FlowConformance  # noqa: E402
 from flowfabric.testing.conformance.held_back import HeldBackConformance  # noqa: E402
@@ -45,6 +46,7 @@ __all__ = [
     "CommandConformance",
     "DeathConformance",
     "DeclarationConformance",
+    "FailingConformance",
     "FeedConformance",
     "FenceConformance",
     "FlowConformance",
@@ -79,6 +81,7 @@ class StoreConformance(
     StoppingConformance,
     RetentionConformance,
     RouteBlockerConformance,
+    FailingConformance,
     HeldBackConformance,
     LaneConformance,
     LockConformance,

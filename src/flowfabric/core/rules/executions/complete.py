@@ -35,6 +35,7 @@ from flowfabric.core.rules.rollback.compensations import (
     roll_back_first,
 )
 from flowfabric.core.rules.rollback.results import defer_success
+from flowfabric.core.rules.shared.failing import clear_failing, note_failed_attempt
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.mailbox import find_mailbox, unread_names
 from flowfabric.core.rules.shared.results import store_result
@@ -70,6 +71,7 @@ def complete_execution(work: Work, args: CompleteExecutionArgs) -> CompleteExecu
         return stored_result
     lease, attempt = fenced(work, execution, args.fence, args.source, args.attempt_index)
     execution = work.edit(execution)
+    clear_failing(work, execution)
     if args.unreached_steps:
         publish(work, execution, Family.EXECUTION, "steps_unreached", steps=args.unreached_steps)
     if execution.rollback is not None and (restart := execution.rollback.restart) is not None:
@@ -190,6 +192,7 @@ def schedule_retry(
         failure_reason=reason,
         failure_category=category,
     )
+    note_failed_attempt(work, execution, reason, delay_until)
     execution.retry_count += 1
     execution.retry_reason = reason
     execution.continuation = Continuation.RETRY

@@ -17,7 +17,7 @@ from flowfabric.contracts.reads import (
 )
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import BlockingReason, PublicState
-from flowfabric.core.filters import FAILURES, failure_step_of, matches, successor_of
+from flowfabric.core.filters import FAILURES, failing_try_of, failure_step_of, matches, successor_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, ExecutionResult, Payload, key_for
 from flowfabric.core.registry import rule
@@ -212,6 +212,7 @@ def read_run(work: Work, args: ReadRunArgs) -> RunView:
         running_steps=execution.running_steps,
         input_name=execution.input_name,
         input_binding=execution.input_binding,
+        failing=failing_try_of(execution),
         superseded_by=successor_of(execution),
         needed_lock=None if execution.lock is None or is_terminal(execution) else execution.lock.name,
     )

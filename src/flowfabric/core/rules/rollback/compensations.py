@@ -32,6 +32,7 @@ from flowfabric.core.filters import failure_step_of
 from flowfabric.core.projection import project
 from flowfabric.core.records import Blocker, CompensatingChildren, Execution, Rollback
 from flowfabric.core.registry import rule
+from flowfabric.core.rules.shared.failing import clear_failing
 from flowfabric.core.rules.shared.fencing import check_lease, has_lost_lease, is_stopping
 from flowfabric.core.rules.shared.transitions import (
     cancel_children,
@@ -126,6 +127,7 @@ def defer_end(
     execution.reclaim_count = 0
     execution.last_mutation_at = work.now
     reset_lost_leases(execution)
+    clear_failing(work, execution)
     close_waitpoints(work, execution, execution.open_waitpoint_ids, ROLLBACK)
     return execution.rollback
 

@@ -39,6 +39,7 @@ from flowfabric.core.records import (
     schedule_identity,
 )
 from flowfabric.core.retention import first_hold
+from flowfabric.core.rules.shared.failing import clear_failing, note_progress
 from flowfabric.core.rules.shared.failure_hooks import queue_failure_hook
 from flowfabric.core.rules.shared.locks import (
     close_to_submissions,
@@ -511,6 +512,7 @@ def suspend_attempt(
 ) -> None:
     """Release the lease and suspend the execution until a signal, an operator or a timeout resumes it."""
     release_lease(work, execution, "suspend")
+    note_progress(work, execution)
     execution.expects_compensation = False
     execution.has_unchecked_input &= execution.rollback is not None
     reset_lost_leases(execution)
@@ -605,6 +607,7 @@ def end_execution(
     state, default_reason = ENDED[outcome]
     stream_reason = stream_reason or default_reason
     release_lease(work, execution, release_reason)
+    clear_failing(work, execution)
     if execution.open_waitpoint_ids:
         close_waitpoints(work, execution, execution.open_waitpoint_ids, stream_reason)
     end_attempt(

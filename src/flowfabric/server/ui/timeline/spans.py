@@ -114,7 +114,7 @@ def _entry_spans(story: Story, item: Item, entry: JournalRecord) -> list[Span]:
 
 def _pause(story: Story, item: Item, entry: JournalRecord) -> Span:
     """Return a sleep, or the backoff after a try, up to its wake-up time or to whatever cut it short."""
-    start, rollback = entry.recorded_at, story.execution.rollback
+    start, rollback = entry.ended_at or entry.recorded_at, story.execution.rollback
     ends = [entry.wake_at, story.cancelled.get(item.call), None if story.is_open else story.end]
     if rollback is not None and start <= rollback.requested_at:
         ends.append(rollback.requested_at)

@@ -7,24 +7,20 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from contextlib import suppress
 from itertools import count, pairwise
 from typing import TYPE_CHECKING, Final
-
-import msgspec
 
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import WaitpointState
 from flowfabric.core import indexes
 from flowfabric.core.journal.drift import drifted_calls_in
-from flowfabric.core.journal.order import Flag, decode_splice
+from flowfabric.core.journal.order import cancellations
 from flowfabric.core.journal.roles import (
     DRIFT_NAME,
     ORDER_PREFIX,
     Role,
     is_digest,
     is_order_name,
-    key_of_label,
     role_of,
 )
 from flowfabric.core.records import (
@@ -265,14 +261,11 @@ class Story:
     async def _read_cancellations(self) -> None:
         keys, self._order_keys = self._order_keys[-ORDER_ENTRIES_MAX:], []
         for record in await load_all(self._store, JournalRecord, map(self._identity, keys)):
-            with suppress(msgspec.DecodeError):  # A timer has no events.
-                for event in decode_splice(record.value or b"").events:
-                    if (key := key_of_label(event.key)) is None:
-                        continue
-                    if event.flags & Flag.CANCELLED:
-                        self.cancelled[key] = record.recorded_at
-                    else:
-                        self.cancelled.pop(key, None)
+            for key, is_cancelled in cancellations(record.value):
+                if is_cancelled:
+                    self.cancelled[key] = record.recorded_at
+                else:
+                    self.cancelled.pop(key, None)
 
     def _identity(self, key: JournalKey) -> str:
         return f"{self.execution.journal_id}/{key[1]}/{key[0]}"

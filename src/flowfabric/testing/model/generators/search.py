@@ -253,6 +253,7 @@ def _filter(draw: Draw) -> ExecutionFilter:
         since=draw.pick((None, "1m")),
         until=like.completed_at if like.attempt_count > 1 else None,
         held_back=like.hold_back is not None,
+        failing=bool(like.failing),
     )
 
 

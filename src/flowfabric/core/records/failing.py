@@ -1,0 +1,51 @@
+"""The calls of an execution that wait for another try, and the marker that lists it as failing."""
+
+from __future__ import annotations
+
+import msgspec
+
+from flowfabric.core.records.base import Record
+
+
+class FailingCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """A step, a compensation or the handler, from a failed try that will be retried until its end."""
+
+    name: str = ""
+    """The call's journal name, or an empty string for the handler."""
+    ordinal: int | None = None
+    """None for the handler, and for a call whose tries have a digest as their name."""
+    error: str
+    reason_id: str
+    since: int
+    failed_at: int
+    next_try_at: int
+
+
+class FailingMarker(Record):
+    """The source of a failing execution's index rows.
+
+    Processes of earlier releases drop ``Execution.failing`` and leave this record, so readers check it
+    against the execution, and a duty removes it. Its key is not under the execution's id, where their
+    deletions would fail on it, and it has no text of the user's, since it may outlast a deletion.
+    """
+
+    KIND = "failing"
+
+    run_id: str
+    namespace: str
+    created_at: int
+    """The execution's submission time, by which the index is sorted."""
+    check_at: int
+
+    @property
+    def identity(self) -> str:
+        return failing_identity(self.run_id)
+
+
+def failing_identity(execution_id: str) -> str:
+    """Return the identity of an execution's marker, which is in the same partition.
+
+    >>> failing_identity("{fp:7}:01a2")
+    '{fp:7}:failing-01a2'
+    """
+    return execution_id.replace("}:", "}:failing-", 1)
