@@ -1,11 +1,13 @@
 """The gauges of a store: their values, their cost, and their behaviour on a broken store."""
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
 
 from flowfabric import FlowFabric, errors
 from flowfabric.contracts.leases import ClaimBatchArgs
+from flowfabric.contracts.policy import parse_policy
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core import indexes
 from flowfabric.engine.duties.table import DUTIES
@@ -143,6 +145,17 @@ async def test_a_store_that_fails_leaves_the_other_metrics_alone(app: FlowFabric
     assert "ff_commit_total" in text
 
 
+async def test_a_store_that_hangs_is_not_up(app, store, monkeypatch):
+    metrics, shared = Metrics(), Readings(app.engine, DUTIES, fresh_s=0)
+    shared.register(metrics.registry)
+    await shared.refresh()
+    with monkeypatch.context() as patch:
+        patch.setattr(gauges, "ANSWER_S", 0)
+        patch.setattr(store, "now", asyncio.Event().wait)
+        await shared.refresh()
+    assert "ff_store_up 0.0" in metrics.render().decode()
+
+
 def test_every_counted_state_has_a_primary_index() -> None:
     assert set(gauges.STATES.values()) == indexes.PRIMARY - {indexes.TERMINAL}
 
@@ -164,3 +177,74 @@ async def test_held_back_runs_are_counted_beside_a_long_queue(app: FlowFabric, m
     await held_runs(app, "'pay' runs", "")
     found = await read(app)
     assert (found["ff_held_back", "held"], found["ff_held_back", "default"]) == (2, 0)
+
+
+async def register(app, name="i", **fields):
+    fields = {"namespace": "default", "lanes": ("default",), "kinds": ("resize",), "ttl_ms": 30_000} | fields
+    fields |= {name: frozenset(fields.get(name, ())) for name in ("kinds", "capabilities")}
+    worker = RegisterWorkerArgs(worker_id=name, worker_instance_id=name, **fields)
+    await app.engine.execute(worker, namespace=worker.namespace)
+
+
+NEEDS_GPU = {"policy": parse_policy('{"required_capabilities": ["gpu"]}')}
+SERVED = {
+    "a worker has the handler": ({}, [{}]),
+    "a worker takes every handler": ({}, [{"kinds": ()}]),
+    "a worker has several lanes": ({}, [{"lanes": ("mail", "default")}]),
+    "a worker has a newer version": ({}, [{"versions": {"resize": 2}}]),
+    "one of two workers has the handler": ({}, [{"kinds": ("mail",)}, {}]),
+    "one of two workers has the capability": (NEEDS_GPU, [{}, {"capabilities": ("gpu",)}]),
+    "a new worker replaces one that drains": ({}, [{"draining": True}, {}]),
+    "the runs are delayed": ({"delay": 60}, []),
+    "the runs are in a paused lane": ({"lane": "paused"}, []),
+    "the runs share a lock": ({"lock": "printer"}, [{}]),
+}
+UNSERVED = {
+    "no worker": ({}, []),
+    "a worker of another lane": ({}, [{"lanes": ("mail",)}]),
+    "a worker of another namespace": ({}, [{"namespace": "other"}]),
+    "a worker without the handler": ({}, [{"kinds": ("mail",)}]),
+    "a worker without the capability": (NEEDS_GPU, [{}]),
+    "a worker that drains": ({}, [{"draining": True}]),
+}
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("case", SERVED | UNSERVED)
+async def test_runs_are_unserved_only_if_they_could_start_and_no_worker_can_claim_them(app, case):
+    options, workers = (SERVED | UNSERVED)[case]
+    await app.submit_many("resize", [None] * 2, **options)
+    if "lane" in options:
+        await app.pause_lane(options["lane"])
+    for number, fields in enumerate(workers):
+        await register(app, str(number), **fields)
+    assert (await read(app))["ff_queue_unserved", options.get("lane", "default")] == 2 * (case in UNSERVED)
+
+
+async def test_a_silent_worker_serves_no_queue(app, store):
+    await app.submit("resize")
+    await app.submit_many("mail", [None] * 2)
+    await register(app)
+    assert (await read(app))["ff_queue_unserved", "default"] == 2
+    await store.set_clock_offset(60_000)
+    assert (await read(app))["ff_queue_unserved", "default"] == 3
+
+
+async def test_no_run_is_unserved_if_some_workers_were_not_read(app, monkeypatch):
+    monkeypatch.setattr(gauges, "WORKERS_MAX", 1)
+    await app.submit("resize")
+    await register(app, "a", kinds=("mail",))
+    await register(app, "b", ttl_ms=60_000)
+    assert (await read(app))["ff_queue_unserved", "default"] == 0
+
+
+async def test_a_corrupt_run_at_the_head_of_a_queue_leaves_the_gauges_alone(app, store, monkeypatch):
+    run, load = await app.submit("resize"), store.load
+
+    async def load_others(keys):
+        if any(run.execution_id in key for key in keys):
+            raise errors.StoreCorrupt
+        return await load(keys)
+
+    monkeypatch.setattr(store, "load", load_others)
+    assert (await read(app))["ff_queue_depth", "default"] == 1

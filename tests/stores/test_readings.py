@@ -32,6 +32,7 @@ async def test_every_store_tells_its_gauges(store: Any) -> None:
     samples = await read_store(engine, DUTIES, Names())
     found = {(sample.gauge, *sample.labels.values()): sample.value for sample in samples}
     assert (found["ff_queue_depth", "x"], found["ff_queue_depth", "y"]) == (2, 1)
+    assert (found["ff_queue_unserved", "x"], found["ff_queue_unserved", "y"]) == (2, 1)
     assert found["ff_executions", "x", "suspended"] == 1
     assert (found["ff_workers", "live"], found["ff_workers", "silent"]) == (1, 1)
     assert found["ff_scanner_lag_seconds", "delayed_promoter"] >= 5

@@ -13,6 +13,7 @@ import asyncio
 import logging
 import re
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from prometheus_client.metrics_core import GaugeMetricFamily
@@ -21,11 +22,13 @@ from prometheus_client.registry import Collector
 from flowfabric import errors
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR
-from flowfabric.core.records import Lane, WorkerRegistration, key_for, lane_identity
+from flowfabric.core.records import Execution, Lane, WorkerRegistration, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.duties.entries import entries_of
 from flowfabric.engine.operations.failing import count_left_markers
+from flowfabric.engine.operations.lists import load_all, members
 from flowfabric.engine.operations.retention_sweeps import SWEEPS
+from flowfabric.engine.operations.route_blockers import can_run
 from flowfabric.observability.metrics import Definition, Names
 
 if TYPE_CHECKING:
@@ -41,6 +44,8 @@ log = logging.getLogger("flowfabric.metrics")
 
 FRESH_S: Final = 5.0
 """How long the gauge values that were read from the store are reused for later scrapes."""
+ANSWER_S: Final = 5.0
+"""How long the store may take to answer a reading's first call. Prometheus gives a scrape ten seconds."""
 SCOPES_MAX: Final = 200
 COUNT_MAX: Final = 20_000
 """The maximum number of rows counted per lane. A gauge that shows this value means "at least this many"."""
@@ -61,6 +66,8 @@ STATES: Final = {
 
 _MEANINGS: Final = {
     "ff_queue_depth{lane}": "Runs that are waiting for a worker and can be claimed now.",
+    "ff_queue_unserved{lane}": "The runs of `ff_queue_depth` that no live worker can claim, because none "
+    "has their namespace, lane, handler, version and capabilities. Draining workers do not count.",
     "ff_executions{lane,state}": "Unfinished runs by `state`: `eligible` (a worker can claim them), "
     "`delayed`, `blocked`, `active` (running) or `suspended`. "
     "A running run whose lease has expired also counts as `eligible`.",
@@ -77,7 +84,8 @@ _MEANINGS: Final = {
     "ff_event_log_position": "Position of the newest event in the event log.",
     "ff_event_log_length": "Events retained in the event log.",
     "ff_commands_waiting": "Commands in this process that are waiting for the next commit.",
-    "ff_store_up": "1 if the store responded when its gauges were last read, otherwise 0.",
+    "ff_store_up": "1 if the store responded when its gauges were last read, 0 if it failed or was silent "
+    "for five seconds.",
     "ff_store_reading_complete": "1 if the store's gauges are exact, 0 if counting stopped at a limit.",
 }
 GAUGES: Final = {
@@ -165,7 +173,12 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     Raises:
         StoreError: the store failed.
     """
-    now = await engine.store.now()
+    try:
+        # The store's own timeout outlasts a scrape, which would report a store that hangs as up.
+        async with asyncio.timeout(ANSWER_S):
+            now = await engine.store.now()
+    except TimeoutError:
+        raise errors.StoreUnreachable(f"The store has not answered within {ANSWER_S:g} seconds.") from None
     counts = Counts(engine.store, lanes)
     # Count these first, so that long queues cannot use up the limit on rows and silence the alert.
     held_back, failing = await counts.held_back(), await counts.failing(engine)
@@ -176,6 +189,7 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     ]
     live = await engine.store.read_index(indexes.DUE_WORKER, "", after=(now, LAST), limit=WORKERS_MAX)
     silent = await engine.store.read_index(indexes.DUE_WORKER, "", upto=now, limit=WORKERS_MAX)
+    samples += await _unserved(engine.store, counts.queues, members(live), lanes)
     samples.append(Sample("ff_workers", {"state": "live"}, len(live)))
     samples.append(Sample("ff_workers", {"state": "silent"}, len(silent)))
     samples += (lags := await _lags(engine.store, duties, now))
@@ -205,6 +219,8 @@ class Counts:
         self._rows_left = ROWS_MAX
         self.complete = True
         """Whether every count so far was exact, rather than cut off at a limit."""
+        self.queues: dict[str, int] = {}
+        """The lengths of the queues that ``ff_queue_depth`` has counted, by index scope."""
 
     async def of(self, index: str, scope: str) -> int:
         """Count the rows in one scope of an index, stopping when the limit on rows is reached."""
@@ -229,7 +245,10 @@ class Counts:
             namespace, lane_id = scope.split(SEPARATOR)[:2]
             lane, count = self._lanes.of(lane_id), await self.of(index, scope)
             totals[lane] = totals.get(lane, 0) + count
-            depths[lane] = depths.get(lane, 0) + (0 if (namespace, lane_id) in stopped else count)
+            depths.setdefault(lane, 0)
+            if index == indexes.ELIGIBLE and (namespace, lane_id) not in stopped:
+                depths[lane] += count
+                self.queues[scope] = count
         samples = [
             Sample("ff_executions", {"lane": lane, "state": state}, count) for lane, count in totals.items()
         ]
@@ -268,6 +287,31 @@ async def _stopped_lanes(store: Store, scopes: Iterable[str]) -> set[tuple[str, 
         for *_, lane in rows
         if isinstance(lane, Lane) and lane.state in GIVES_NO_WORK
     }
+
+
+async def _unserved(store: Store, queues: dict[str, int], live: list[str], lanes: Names) -> list[Sample]:
+    """Count by lane the executions in the queues that none of the live workers can claim from.
+
+    The executions of one queue need the same of a worker, so the first stands for all.
+    """
+    totals = dict.fromkeys(lanes.known, 0)
+    # At the limit, the worker that serves a queue may be one of those that were not read.
+    if queues and len(live) < WORKERS_MAX:
+        workers = [one for one in await load_all(store, WorkerRegistration, live) if not one.draining]
+        for scope, length in queues.items():
+            head = members(await store.read_index(indexes.ELIGIBLE, scope, limit=1))
+            # One corrupt execution must not make the store look unreachable. Claims and the audit report it.
+            with suppress(errors.StoreCorrupt):
+                for first in await load_all(store, Execution, head):
+                    if not any(_serves(worker, first) for worker in workers):
+                        lane = lanes.of(first.lane_id)
+                        totals[lane] = totals.get(lane, 0) + length
+    return [Sample("ff_queue_unserved", {"lane": lane}, count) for lane, count in totals.items()]
+
+
+def _serves(worker: WorkerRegistration, execution: Execution) -> bool:
+    is_in_lane = worker.namespace == execution.namespace and execution.lane_id in worker.lanes
+    return is_in_lane and can_run(worker, execution)
 
 
 async def _kinds_of_workers(store: Store) -> set[str]:

@@ -48,7 +48,7 @@ async def unblock_for_worker(engine: Context, worker: RegisterWorkerArgs, *, is_
             commands: list[Command[Any]] = []
             for execution in await load_executions(engine, members(page), worker.namespace):
                 if route_blocker(execution) is not None:
-                    if _can_run(worker, execution):
+                    if can_run(worker, execution):
                         commands.append(
                             UnblockRouteArgs(execution_id=execution.execution_id, has_worker=True)
                         )
@@ -76,12 +76,13 @@ async def _has_capable_worker(engine: Context, execution: Execution) -> bool:
     now, scope = await engine.store.now(), index_scope(execution.namespace, execution.lane_id)
     async for page in index_pages(engine.store, indexes.WORKER_LANES, scope, PAGE):
         workers = await load_all(engine.store, WorkerRegistration, members(page))
-        if any(worker.expires_at > now and _can_run(worker, execution) for worker in workers):
+        if any(worker.expires_at > now and can_run(worker, execution) for worker in workers):
             return True
     return False
 
 
-def _can_run(worker: RegisterWorkerArgs | WorkerRegistration, execution: Execution) -> bool:
+def can_run(worker: RegisterWorkerArgs | WorkerRegistration, execution: Execution) -> bool:
+    """Return whether the worker has the execution's handler, version, journal format and capabilities."""
     return (
         _has_kind(worker, execution)
         and (not worker.kinds or worker.versions.get(execution.execution_kind, 1) >= execution.version)
