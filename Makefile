@@ -27,7 +27,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
+.PHONY: help demo test test-alerts test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
@@ -42,6 +42,10 @@ test: $(READY) ## run the quick tests of every package, and the protocol and one
 
 test-all: $(READY) ## run the tests of make test and make test-rest
 	@$(PYTEST) $(ARGS)
+
+test-alerts: ## test the alert rules in deploy/ with Prometheus's promtool (on the path)
+	@promtool check rules deploy/alerts.yaml
+	@promtool test rules tests/project/alerts.yaml
 
 test-browser: $(READY) ## test the web page in Chromium (on the path, or CHROMIUM=...); pictures go to build/pictures
 	@$(PY) -m pytest tests/system/browser $(ARGS)

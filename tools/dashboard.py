@@ -36,13 +36,32 @@ def _greatest(metric: str, *by: str) -> str:
 
 
 PANELS = (
-    Panel("Queue depth by lane", "short", {"{{lane}}": _greatest("ff_queue_depth", "lane")}),
+    Panel(
+        "Queue depth by lane",
+        "short",
+        {
+            "{{lane}}": _greatest("ff_queue_depth", "lane"),
+            "{{lane}} without a worker": f"{_greatest('ff_queue_unserved', 'lane')} > 0",
+        },
+    ),
     Panel(
         "Runs by state",
         "short",
         {"{{state}}": f"sum by (state) ({_greatest('ff_executions', 'lane', 'state')})"},
     ),
     Panel("Held-back runs by lane", "short", {"{{lane}}": _greatest("ff_held_back", "lane")}),
+    Panel(
+        "Failing runs by namespace",
+        "short",
+        {"{{namespace}}": _greatest("ff_executions_failing", "namespace")},
+        "Runs with a failed try that will be retried. The alert RunsFailingTries is based on this number.",
+    ),
+    Panel(
+        "Failed tries of steps by handler",
+        "ops",
+        {"{{kind}}": _rate("ff_step_failures_total", "kind")},
+        "Last tries count too, and so does polling with Retry.",
+    ),
     Panel("Workers", "short", {"{{state}}": _greatest("ff_workers", "state")}),
     Panel(
         "Ended runs by handler",

@@ -31,6 +31,8 @@ jobs:
       - run: make site
       - run: make dist
       - run: make demo
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus # has promtool
+      - run: make test-alerts
       - run: make test-typescript # uses the runner's Node.js
 
   test:

@@ -192,3 +192,13 @@ def test_compose_scrapes_its_processes_and_evaluates_the_alert_of_the_manual() -
     manual = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     [group] = yaml.safe_load(files[rules])["groups"]
     assert {f"`{rule['alert']}`" in manual for rule in group["rules"]} == {True}
+
+
+def test_every_alert_has_advice_in_the_guide_and_a_test_in_which_it_fires():
+    [group] = yaml.safe_load((DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))["groups"]
+    alerts = {rule["alert"] for rule in group["rules"]}
+    guide = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    assert {alert for alert in alerts if f"`{alert}`" in guide} == alerts
+    tests = yaml.safe_load((ROOT / "tests/project/alerts.yaml").read_text(encoding="utf-8"))["tests"]
+    checks = [check for test in tests for check in test.get("alert_rule_test", ())]
+    assert {check["alertname"] for check in checks if check.get("exp_alerts")} == alerts
