@@ -252,7 +252,7 @@ async def test_a_first_visit_takes_less_than_30_kb(client, shop):
     files = [
         await client.get(address) for address in addresses(page.text, "(?:src|href)") if "static" in address
     ]
-    assert len(files) == 4
+    assert len(files) == 5
     assert all("immutable" in file.headers["cache-control"] for file in files)
     assert sum(int(answer.headers["content-length"]) for answer in (page, *files)) < 30_000
 

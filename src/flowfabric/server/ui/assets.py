@@ -17,6 +17,7 @@ ASSETS: Final = {
     "icon.svg": "image/svg+xml",
     "page.css": "text/css",
     "page.js": "text/javascript",
+    "zone.js": "text/javascript",
     "timeline.css": "text/css",
     "timeline.js": "text/javascript",
     "defaults.js": "text/javascript",

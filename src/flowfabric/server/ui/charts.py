@@ -77,9 +77,13 @@ class Chart(NamedTuple):
         words = {MINUTE_MS: "minute", 60 * MINUTE_MS: "hour", DAY_MS: "day"}
         return words.get(self.interval_ms) or duration(self.interval_ms)
 
+    def time_of(self, position: int) -> int:
+        """Return the start of a bar, which its labels have in ``data-bar`` for ``zone.js``."""
+        return self.since + position * self.interval_ms
+
     def start_of(self, position: int) -> str:
         """Format the start of a bar in UTC."""
-        return _label(self.since + position * self.interval_ms, is_day=self.interval_ms == DAY_MS)
+        return _label(self.time_of(position), is_day=self.interval_ms == DAY_MS)
 
     def rectangles(self, panel: Panel, list_url: str = "") -> str:
         """Return a panel's bars as SVG, each with a link to its interval of the list at ``list_url``.
@@ -92,13 +96,14 @@ class Chart(NamedTuple):
                 height = max(3, 100 * value // most)
                 bar = (
                     f'<rect x="{10 * index + 1}" y="{100 - height}" width="8" height="{height}">'
-                    f"<title>{self.start_of(index)}: {panel.shown(value)}</title></rect>"
+                    f'<title data-bar="{self.time_of(index)}">'
+                    f"{self.start_of(index)}: {panel.shown(value)}</title></rect>"
                 )
                 parts.append(self._linked(bar, index, list_url) if list_url else bar)
         return "".join(parts)
 
     def _linked(self, bar: str, index: int, list_url: str) -> str:
-        start = self.since + index * self.interval_ms
+        start = self.time_of(index)
         url = escape(f"{list_url}&since={_typed(start)}&until={_typed(start + self.interval_ms)}")
         # The path makes a low bar easy to hit. Tab skips the bars, since the list has fields for times.
         return f'<a href="{url}" tabindex="-1"><path d="M{10 * index} 0h10v100h-10z"/>{bar}</a>'
@@ -132,4 +137,4 @@ def _typed(at: int) -> str:
 @lru_cache(1_024)
 def _label(at: int, *, is_day: bool) -> str:
     start = datetime.fromtimestamp(at / 1_000, UTC)
-    return f"{start.day} {start:%b}" if is_day else f"{start.day} {start:%b %H:%M}"
+    return f"{start.day} {start:%b} UTC" if is_day else f"{start.day} {start:%b %H:%M} UTC"

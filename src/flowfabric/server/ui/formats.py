@@ -156,11 +156,6 @@ def day(at: int) -> str:
     return f"{datetime.fromtimestamp(at // 1_000, UTC):%Y-%m-%d}"
 
 
-def clock(at: int) -> str:
-    """Format the time of day in UTC, with milliseconds."""
-    return f"{datetime.fromtimestamp(at // 1_000, UTC):%H:%M:%S}.{at % 1_000:03}"
-
-
 def percent(rate: float) -> str:
     """Format a fraction as a percentage. Only 0 and 1 are shown as 0 % and 100 %.
 

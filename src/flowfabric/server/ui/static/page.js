@@ -19,7 +19,7 @@ async function show(address, { body, form, refresh, replace } = {}) {
     const headers = refresh ? { "FlowFabric-Refresh": "1" } : {};
     const keepalive = `${body}`.length < KEEPALIVE_BYTES;
     const response = await fetch(address, body ? { method: "POST", body, keepalive } : { signal, headers });
-    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    const page = parse(await response.text());
     const main = one("#main", page), url = new URL(response.url);
     if (!body) url.hash = new URL(address, location).hash;
     if (url.pathname.endsWith("/ui/sign-in") || (refresh && response.status === 404)) return location.reload();
@@ -44,6 +44,12 @@ async function show(address, { body, form, refresh, replace } = {}) {
   } finally {
     if (!refresh) activeRequests--;
   }
+}
+
+function parse(html) {
+  const page = new DOMParser().parseFromString(html, "text/html");
+  dispatchEvent(new CustomEvent("fetched", { detail: page })); // for zone.js
+  return page;
 }
 
 function merge(page) {
@@ -184,7 +190,7 @@ function holdAnswer(form, body, button) {
 async function checkAnswer(form, body) {
   const response = await fetch(form.getAttribute("action"), { method: "POST", body: new URLSearchParams([...body, ["check", "1"]]) });
   if (response.status !== 400) return;
-  const refused = new DOMParser().parseFromString(await response.text(), "text/html").getElementById(form.id);
+  const refused = parse(await response.text()).getElementById(form.id);
   if (!refused || answers.get(form)?.body !== body) return;
   takeAnswer(form);
   showErrors(form, refused);
