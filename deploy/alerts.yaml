@@ -35,10 +35,10 @@ groups:
       - alert: RunsFailingTries
         # A step that polls with Retry is failing too, so keep "for" above your longest normal wait.
         # The last value bridges the restart of the only process that reports it.
-        expr: max by (namespace) (last_over_time(ff_executions_failing[2m])) > 0
+        expr: max(last_over_time(ff_executions_failing[2m])) > 0
         for: 15m
         annotations:
-          summary: "Runs in the namespace {{ $labels.namespace }} fail and wait for their next try; see flowfabric list --failing"
+          summary: "Runs fail and wait for their next try; see flowfabric list --failing"
       - alert: RunsWithoutWorker
         expr: max by (lane) (ff_queue_unserved) > 0
         for: 5m

@@ -51,9 +51,9 @@ PANELS = (
     ),
     Panel("Held-back runs by lane", "short", {"{{lane}}": _greatest("ff_held_back", "lane")}),
     Panel(
-        "Failing runs by namespace",
+        "Failing runs",
         "short",
-        {"{{namespace}}": _greatest("ff_executions_failing", "namespace")},
+        {"failing": _greatest("ff_executions_failing")},
         "Runs with a failed try that will be retried. The alert RunsFailingTries is based on this number.",
     ),
     Panel(

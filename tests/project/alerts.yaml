@@ -37,7 +37,7 @@ tests:
       - {series: 'ff_executions{lane="mail", state="delayed"}', values: 0+100x120}
       - {series: 'ff_queue_depth{lane="mail"}', values: 0x120}
       - {series: 'ff_queue_unserved{lane="mail"}', values: 0x120}
-      - {series: 'ff_executions_failing{namespace="shop"}', values: 0x120}
+      - {series: ff_executions_failing, values: 0x120}
       - {series: 'ff_workers{state="live"}', values: 0x120}
     promql_expr_test: *never
 
@@ -75,7 +75,7 @@ tests:
   - name: a step that polls for ten minutes, and a run that is held back for two
     interval: 1m
     input_series:
-      - {series: 'ff_executions_failing{namespace="shop"}', values: 0x9 1x10 0x20 3x10 0x70}
+      - {series: ff_executions_failing, values: 0x9 1x10 0x20 3x10 0x70}
       - {series: 'ff_held_back{lane="mail"}', values: 0x9 1 1 0x110}
     promql_expr_test: *never
 
@@ -93,15 +93,15 @@ tests:
   - name: runs keep failing their tries, through a restart of the process that reports them
     interval: 1m
     input_series:
-      - {series: 'ff_executions_failing{namespace="shop", instance="a"}', values: 0x9 120x4 stale 120x14 0x10}
+      - {series: 'ff_executions_failing{instance="a"}', values: 0x9 120x4 stale 120x14 0x10}
     alert_rule_test:
       - {alertname: RunsFailingTries, eval_time: 24m}
       - alertname: RunsFailingTries
         eval_time: 25m
         exp_alerts:
-          - exp_labels: {namespace: shop}
+          - exp_labels: {}
             exp_annotations:
-              summary: Runs in the namespace shop fail and wait for their next try; see flowfabric list --failing
+              summary: Runs fail and wait for their next try; see flowfabric list --failing
       - {alertname: RunsFailingTries, eval_time: 31m}
 
   - name: one lane has no worker, which two processes report
