@@ -5,9 +5,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import flowfabric
-from flowfabric import SyncTask, Task, Template
+from flowfabric import FixedBackoff, SyncTask, Task, Template
 from flowfabric.contracts import ReadLockArgs
-from tests.project.compat.cases.base import HALTED, Case, handler, same, soon
+from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
 
 
 class CancelledInShield(Case):
@@ -125,3 +125,55 @@ class Places(Case):
     async def verify(self):
         for name in "abc":
             await self.expect(name, name)
+
+
+class RunNow(Untouched):
+    """A version that has ``run_now`` ends the delay of a step's try. Otherwise the clock's jump does."""
+
+    left, end, effects = "delayed", "pay", ("reserve", "pay")
+
+    @handler()
+    async def main(self, task: Task) -> str:
+        await task.step("reserve", self.do, "reserve")
+        patient = task.with_options(retries=1, backoff=FixedBackoff(delay_ms=LATER * 1_000))
+        return await patient.step("pay", self.fail_at_first, "pay")
+
+    @property
+    def is_late(self):
+        return not self._read("note hurried")
+
+    async def leave(self):
+        if hasattr(self.run(), "run_now"):
+            await self.hurry()
+            await self.keep("main", "waiting", self.run())
+
+    async def resume(self):
+        if hasattr(self.run(), "run_now") and self.is_late:
+            await self.hurry()
+
+    async def hurry(self):
+        same("delays ended", await self.ff.runs(kind=self.main.kind).run_now(skip_sleep=True), 1)
+        self.note("hurried", True)
+
+
+class SkippedSleep(RunNow):
+    left, end, effects = "suspended", "woken", ("woken",)
+
+    @handler()
+    async def main(self, task: Task) -> str:
+        await task.race(task.wait_for_signal("never"), task.sleep(LATER))
+        return await task.step("wake", self.do, "woken")
+
+
+class Failing(Untouched):
+    """The release ends a run that today's code has listed as failing, or today's code does."""
+
+    left, is_late, end, effects = "delayed", True, "pay", ("pay",)
+
+    @handler(retries=1, backoff=FixedBackoff(delay_ms=LATER * 1_000))
+    async def main(self) -> str:
+        return self.fail_at_first("pay")
+
+    async def verify(self):
+        if hasattr(self.run(), "run_now"):
+            same("failing runs", await self.ff.runs(kind=self.main.kind, failing=True).count(), 0)
