@@ -32,7 +32,7 @@ def _quantile(quantile: float, metric: str, *by: str) -> str:
 
 def _greatest(metric: str, *by: str) -> str:
     """Return a query for a store gauge's maximum: every process reports the same store, so a sum is wrong."""
-    return f"max by ({', '.join(by)}) ({metric}{{{JOBS}}})"
+    return f"max by ({', '.join(by)}) ({metric}{{{JOBS}}})" if by else f"max({metric}{{{JOBS}}})"
 
 
 PANELS = (

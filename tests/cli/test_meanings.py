@@ -31,6 +31,7 @@ FILTER = {
     "--open": None,
     "--retrying": None,
     "--held-back": None,
+    "--failing": None,
 }
 """The options that name a property of runs. They select existing runs, or describe those to submit."""
 

@@ -52,6 +52,7 @@ BY_NAME = {
     ),
     "hold_back": records.HoldBack(reason="planted"),
     "input_binding": InputBinding(positional=("order",)),
+    "failing": (records.FailingCall(error="down", reason_id="id", since=1, failed_at=1, next_try_at=LATER),),
     "last_request": records.LastRequest("planted", b""),
     "lock": records.LockUse(name="account", request_number=3),
     "overlap": records.OverlapUse(

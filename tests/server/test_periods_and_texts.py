@@ -56,6 +56,10 @@ async def outages(ff, sim):
     return [run.execution_id[-36:] for run in runs]
 
 
+def shown(response):
+    return re.sub("</?time[^>]*>", "", response.text)
+
+
 def links(page, pattern):
     return [html.unescape(one) for one in re.findall(r'href="([^"]*)"', page) if re.search(pattern, one)]
 
@@ -123,7 +127,7 @@ async def test_counts_groups_costs_links_and_bulk_actions_keep_until(api, outage
     bulk = (await api.post("/v1/bulk", json={"act": "delete", "filter": {"until": "30m"}})).json()
     assert bulk["done"] == 1
     assert "2027-01-04 12:30" in (await api.get(f"/ui/bulk/{bulk['bulk_id']}")).text
-    assert "until: 2027-01-04 12:30" in (await api.get("/ui/log")).text
+    assert "until: 2027-01-04 12:30" in shown(await api.get("/ui/log"))
 
 
 @pytest.mark.parametrize("path", ["/ui/?since=6h", "/ui/kinds", "/ui/kinds?kind=mail"])
@@ -177,9 +181,9 @@ async def test_a_search_adds_up_what_it_has_examined_and_could_not_read(ff, sim,
     monkeypatch.setattr(lists, "EXAMINED_PER_CALL", 2)
     answer = (await api.get("/v1/runs?contains=ada", headers=role("read"))).json()
     assert (answer["runs"], answer["searched"], answer["unreadable"]) == ([], 2, [run.execution_id])
-    page = (await api.get("/ui/executions?contains=<b>ada+")).text
-    assert "Examined 2 runs, back to 2027-01-04 12:00:01" in page
-    page = (await api.get(*links(page, "cursor="))).text
+    first = await api.get("/ui/executions?contains=<b>ada+")
+    assert "Examined 2 runs, back to 2027-01-04 12:00:01" in shown(first)
+    page = (await api.get(*links(first.text, "cursor="))).text
     for text in ("1 run found", "Examined 3 runs.", "1 run could not be read"):
         assert text in page
     assert "<b>ada" not in page

@@ -35,7 +35,8 @@ BATCH_RUNS_MAX: Final = 32
 """The maximum number of runs that are read together. With the size limit of values, it bounds the memory."""
 BATCH_BYTES: Final = 2 * 1024 * 1024
 """The size that a batch aims for. Sizes are unknown before the read, so the last batch predicts them."""
-COLUMNS: Final = RunAnswer.__struct_fields__
+COLUMNS: Final = tuple(name for name in RunAnswer.__struct_fields__ if name != "failing")
+"""The columns of a CSV file. Programs read them by position, so a new member of a run adds none."""
 JSON_COLUMNS: Final = frozenset({"tags", "running_steps", "input", "result"})
 TIME_COLUMNS: Final = frozenset({"created_at", "completed_at"})
 FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r")

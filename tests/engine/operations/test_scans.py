@@ -47,6 +47,7 @@ CONDITIONS = {
     "open": [True],
     "retrying": [True],
     "held_back": [True],
+    "failing": [True],
     "flow_id": [OTHER_ID[-36:]],
     "parent_id": [OTHER_ID],
     "schedule": ["nightly"],
