@@ -11,7 +11,7 @@ from uuid import UUID
 
 from flowfabric.client.cron import Cron, Every, timing_of
 from flowfabric.client.flows import Flow
-from flowfabric.contracts.ids import LaneId, Name, Version
+from flowfabric.contracts.ids import LaneId, Name, PerWorker, Version
 from flowfabric.contracts.limits import LANE_BYTES_MAX, NAME_CHARS_MAX, STAY_MS_MAX
 from flowfabric.contracts.policy import Backoff
 from flowfabric.handlers import Handler, handler_policy
@@ -128,6 +128,11 @@ class HandlerOptions(TypedDict, total=False):
     paused lane, and waits out its lease if the worker is killed. A run with a quota, a lock or a ``timeout``
     never stays.
     """
+    per_worker: int | None
+    """The most runs of this handler that one worker runs at once, while it goes on claiming other handlers'.
+
+    A run that waits without a slot does not count. To limit all workers together, use a ``quota``.
+    """
 
 
 _DEFAULTS: Final[Mapping[str, Any]] = {
@@ -220,6 +225,8 @@ class HandlerRegistry(Registering, Carrier):
         require(store_logs, bool | None, "store_logs", "True, False or None")
         if (stay_ms := milliseconds(stay := values.pop("stay"), "stay") or 0) > STAY_MS_MAX:
             raise refusal("stay", stay, f"seconds or a timedelta, at most {STAY_MS_MAX // 1_000} seconds")
+        if (per_worker := values.pop("per_worker")) is not None:
+            require(per_worker, PerWorker, "per_worker", "a whole number of at least 1, or None for no limit")
         require(priority, int, "priority", "a whole number")
         if version is not None:
             require(version, Version, "version", "a whole number of at least 1")
@@ -276,6 +283,7 @@ class HandlerRegistry(Registering, Carrier):
                 places=places or 1,
                 overlap=overlap,
                 stay_ms=stay_ms,
+                per_worker=per_worker,
             )
             handler.is_interactive = may_replace
             if earlier is not None:

@@ -94,6 +94,7 @@ Places: TypeAlias = Annotated[int, Meta(ge=1, le=PLACES_MAX)]
 Version: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 Versions: TypeAlias = Annotated[dict[Name, Version], Meta(max_length=KINDS_PER_WORKER_MAX)]
 Kinds: TypeAlias = Annotated[frozenset[Name], Meta(max_length=KINDS_PER_WORKER_MAX)]
+PerWorker: TypeAlias = Annotated[int, Meta(ge=1, le=U32_MAX)]
 JournalFormats: TypeAlias = Annotated[frozenset[Version], Meta(max_length=JOURNAL_FORMATS_MAX)]
 
 TimestampMs: TypeAlias = Annotated[int, Meta(ge=0, le=SAFE_INTEGER_MAX)]

@@ -140,6 +140,7 @@ class Handler(Generic[P, R]):
         give_up_on: tuple[str | type[Exception], ...] = (),
         places: int = 1,
         stay_ms: int = 0,
+        per_worker: int | None = None,
     ) -> None:
         self.function = function
         self.origin = origin_of(function)
@@ -151,7 +152,7 @@ class Handler(Generic[P, R]):
         self.quota_key = quota_key
         self.schedule = schedule
         self.process = process
-        self.resident, self.stay_ms = resident, stay_ms
+        self.resident, self.stay_ms, self.per_worker = resident, stay_ms, per_worker
         self.store_logs = store_logs
         self.strict = strict
         self.give_up_on = give_up_on

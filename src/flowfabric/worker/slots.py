@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from typing import TYPE_CHECKING, Final
 
@@ -30,7 +30,7 @@ After this time the slot is freed, so that a hung thread cannot occupy it for ev
 
 
 class Slots:
-    """The slot pool of a worker.
+    """The slot pool of a worker, or of a handler with ``per_worker``.
 
     Args:
         size: the number of slots.
@@ -75,10 +75,17 @@ class Slots:
             self._claiming -= count
             self._return()
 
-    def take(self) -> Slot:
-        """Take a slot for a handler that is starting."""
+    def resize(self, size: int) -> None:
+        """Change the number of slots. Handlers keep the slots that they have."""
+        self._size = size
+        self._return()
+
+    def take(self, own: Slots | None = None) -> Slot:
+        """Take a slot for a handler that is starting, and one of its ``own`` pool if it has one."""
         self.taken += 1
-        return Slot(self)
+        if own is not None:
+            own.taken += 1
+        return Slot(self, own)
 
     def give(self) -> None:
         """Release one slot."""
@@ -111,8 +118,8 @@ class Slots:
 class Slot:
     """The slot of one handler."""
 
-    def __init__(self, slots: Slots) -> None:
-        self._slots = slots
+    def __init__(self, slots: Slots, own: Slots | None) -> None:
+        self._slots, self._own = slots, own
         self._is_held = True
         self._is_over = False
         self._taking_back: asyncio.Lock | None = None
@@ -138,17 +145,24 @@ class Slot:
                 )
             self._is_held = False
             self._slots.lent += 1
-            self._slots.give()
+            self._give()
 
     async def take_back(self) -> None:
         """Take a slot again after ``lend``, waiting until a slot is free."""
         self._taking_back = self._taking_back or asyncio.Lock()
         # The lock is needed because several concurrent branches of the handler may resume at the same time.
         async with self._taking_back:
-            if not self._is_held and not self._is_over:
-                await self._slots.wait()
-                self._is_held = True
-                self._slots.lent -= 1
+            if self._is_held or self._is_over:
+                return
+            with ExitStack() as undo:
+                # Its own pool comes first, so that waiting for it keeps no slot from other handlers.
+                for pool in filter(None, (self._own, self._slots)):
+                    await pool.wait()
+                    undo.callback(pool.give)
+                if not self._is_over:  # A thread may still wait here after its run was stopped.
+                    undo.pop_all()
+                    self._is_held = True
+                    self._slots.lent -= 1
 
     def keep_for(self, threads: set[object]) -> None:
         """Keep the slot occupied after the handler ends, until all the given threads have ended too."""
@@ -175,11 +189,16 @@ class Slot:
             loop = asyncio.get_running_loop()
             self._lingering = loop.call_later(LINGER_S, self._stop_lingering, context=Context())
         else:
-            self._slots.give()
+            self._give()
 
     def _stop_lingering(self) -> None:
         if self._lingering is not None:
             self._lingering.cancel()
             self._lingering = None
             self._slots.lingering -= 1
-            self._slots.give()
+            self._give()
+
+    def _give(self) -> None:
+        if self._own is not None:
+            self._own.give()
+        self._slots.give()

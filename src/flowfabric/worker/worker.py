@@ -13,6 +13,7 @@ import os
 import socket
 import time
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
 import msgspec
@@ -44,6 +45,7 @@ from flowfabric.worker.claims import STUCK, ClaimState
 from flowfabric.worker.deadline import ShutdownDeadline
 from flowfabric.worker.earlier_workers import listed_in_session, warn_of_earlier_worker
 from flowfabric.worker.executor import install_executor
+from flowfabric.worker.handler_slots import HandlerSlots
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
 from flowfabric.worker.limits import Limits
@@ -248,6 +250,10 @@ class Worker:
 
         A slot is freed as soon as its handler ends, before the handler's outcome is committed.
         """
+        self._handler_slots = HandlerSlots(self._handler_slot_freed)
+        self._handler_slots.serve(handlers)
+        self._has_ended_early = False
+        """Whether the latest claim has ended at the limit of a handler, and so may have left other work."""
         self._wake = asyncio.Event()
         self._stopping = asyncio.Event()
         self.deadline = ShutdownDeadline(self.options.drain_timeout_s)
@@ -475,6 +481,10 @@ class Worker:
         if self._claim_args.process_kinds:
             self._wake.set()
 
+    def _handler_slot_freed(self) -> None:
+        """Wake the worker's main loop, whose last claim may have left out a handler with ``per_worker``."""
+        self._wake.set()
+
     async def _fill_slots(self) -> None:
         """Claim executions until no slot is free or no work is left."""
         self._queues_empty = False
@@ -486,14 +496,17 @@ class Worker:
         while (free := self._free_slots()) > 0 and not self._claim_obstacle():
             limit = min(free, CLAIM_BATCH_MAX, limits.runs_left)
             with self._slots.claiming(limit):
-                claimed = await self._claim(limit)
-                had_process = self._processes_left > 0
-                self._start(claimed)
+                try:
+                    claimed = await self._claim(limit)
+                    had_process = self._processes_left > 0
+                    self._start(claimed)
+                finally:
+                    self._handler_slots.release()
             if limits.is_set:
                 limits.runs_left -= len(claimed)
                 self._stop_at_limit()
             has_filled_pool = had_process and self._processes_left <= 0
-            if len(claimed) < limit and not has_filled_pool:
+            if len(claimed) < limit and not (has_filled_pool or self._has_ended_early):
                 self._queues_empty = True
                 return
             if self._observer is not None and (has_filled_pool or self._free_slots() <= 0):
@@ -533,7 +546,7 @@ class Worker:
         store, a worker could claim the executions that it is already running.
         """
         pause_ms, state = FIRST_PAUSE_MS, self._claims
-        state.stuck_since = None
+        state.stuck_since, self._has_ended_early = None, False
         try:
             while not self._stopping.is_set():
                 if state.is_failing or self._heartbeat.is_late():
@@ -550,8 +563,10 @@ class Worker:
                 if command.process_kinds:
                     self._processes_left = self._processes.offer()
                     command = _within_processes(command, self._processes_left)
-                    if not command.kinds:
-                        return []
+                if self._handler_slots.pools:
+                    command = self._handler_slots.reserve(command)
+                if not command.kinds:
+                    return []
                 try:
                     result = await self._engine.execute(command, namespace=self._namespace)
                 except Exception as error:
@@ -561,6 +576,9 @@ class Worker:
                     state.asked_at, state.is_failing = None, True
                 else:
                     state.has_succeeded, state.is_failing = True, False
+                    if self._handler_slots.pools:
+                        limited = sum(one.execution_kind in command.process_kinds for one in result.claims)
+                        self._has_ended_early = limited >= command.process_limit
                     return [self._heartbeat.hold(claim, asked_at) for claim in result.claims]
                 await self._pause(pause_ms / 1_000)
                 pause_ms = min(pause_ms * 2, PAUSE_MS_MAX)
@@ -592,14 +610,14 @@ class Worker:
 
         Executions claimed during shutdown return to the queue without being started.
         """
-        is_stopping = self._stopping.is_set()
+        is_stopping, pools = self._stopping.is_set(), self._handler_slots.pools
         for lease in leases:
             if is_stopping:
                 lease.stop(Stop.HAND_OVER)
             lease.watches_timeout = self._watches_timeouts
             if self._stays and (sleep_ms := self._stays.get(lease.claim.execution_kind)):
                 self._allow_stay(lease, sleep_ms)
-            slot = self._slots.take()
+            slot = self._slots.take(pools.get(lease.claim.execution_kind))
             if needs_process := lease.claim.execution_kind in self._claim_args.process_kinds:
                 self._processes.reserve(lease)
                 self._processes_left -= 1
@@ -608,16 +626,18 @@ class Worker:
             task.add_done_callback(self._finished)
             if needs_process:
                 task.add_done_callback(lambda _, lease=lease: self._processes.release(lease))  # type: ignore[misc]
-        if self._stays and leases and not self._has_room():
+        if self._stays and not all(self._has_room(lease.claim.execution_kind) for lease in leases):
             self._end_stays()
 
     def _allow_stay(self, lease: Lease, sleep_ms: int) -> None:
         if may_stay(lease.claim):
-            lease.stay = Stay(lease.claim, sleep_ms, self._has_room, has_real_clock=self._watches_timeouts)
+            has_room = partial(self._has_room, lease.claim.execution_kind)
+            lease.stay = Stay(lease.claim, sleep_ms, has_room, has_real_clock=self._watches_timeouts)
 
-    def _has_room(self) -> bool:
-        """Return whether a sleeping handler may keep its slot, because other work could still start."""
-        return not (self._slots.is_full or self._claim_obstacle())
+    def _has_room(self, kind: str) -> bool:
+        """Return whether a sleeping handler may keep its slot, because another of its runs could start."""
+        own = self._handler_slots.pools.get(kind)
+        return not (self._slots.is_full or (own is not None and own.is_full) or self._claim_obstacle())
 
     def _end_stays(self) -> None:
         """Wake the handlers that sleep on this worker, so that they see that it has no room for them."""
@@ -707,6 +727,7 @@ class Worker:
         """Serve the handlers that were registered or replaced after this worker was created."""
         before, self._served = self._served, dict(self._handlers)
         self._kinds, self._stays = frozenset(self._served), _stays_of(self._served)
+        self._handler_slots.serve(self._served)
         replaced = {
             kind
             for kind, handler in self._served.items()
