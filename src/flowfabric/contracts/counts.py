@@ -55,6 +55,8 @@ class LaneCounts(Value):
 
     None if no execution is waiting. Only the first execution in each of the lane's queues is considered.
     """
+    queue_heads: tuple[ExecutionId, ...] = ()
+    """The first execution of each of the lane's queues, longest-waiting first, and at most five."""
 
 
 class StateCounts(Value):

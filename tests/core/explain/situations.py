@@ -28,7 +28,7 @@ from flowfabric.contracts.states import (
 )
 from flowfabric.contracts.steps import RunningStep
 from flowfabric.core import records
-from flowfabric.core.explain.facts import Facts
+from flowfabric.core.explain.facts import Facts, KindSince, WorkerLoad
 from flowfabric.core.journal.left_steps import LeftStep
 from flowfabric.core.records.locks import LockHolder
 from flowfabric.core.vocabulary import BlockerKind, Continuation, GrantKind, LeaseState
@@ -54,6 +54,14 @@ def facts(**fields):
 
 def worker(**fields):
     return (record(records.WorkerRegistration, **{"capabilities": (), "journal_formats": (3, 4)} | fields),)
+
+
+def loaded(slots, *kinds, leases=None, waited=2 * MINUTE, **fields):
+    """Return the facts of a run whose one worker has run these handlers for a quarter of an hour."""
+    workers = worker(concurrency=slots, **fields)
+    runs = tuple(KindSince(kind, NOW - 15 * MINUTE) for kind in kinds)
+    load = WorkerLoad(*workers, leases or len(runs), runs)
+    return facts(workers=workers, loads=(load,), heads=(KindSince("order", NOW - waited),))
 
 
 def lane(state=LaneState.PAUSED):
@@ -243,6 +251,10 @@ SITUATIONS = {
     "upstreams, without a record": upstreams(1),
     "a free worker": facts(workers=worker()),
     "a free worker, in a queue": facts(workers=worker(), ahead=12),
+    "full workers": loaded(4, "report", "export", "export", "export"),
+    "full workers, for less than a minute": loaded(1, "export", waited=MINUTE - 1),
+    "full workers, with one slot": loaded(1, "export", waited=MINUTE),
+    "full workers, with more runs than are read": loaded(2_000, *"abcdefg", leases=2_001),
     "a free worker, in a long queue": facts(workers=worker(), ahead=1_000, ahead_is_all=False),
     "a worker with a grant": facts(
         grant=record(records.Grant, kind=GrantKind.CLAIM, worker_instance_id="w1", expires_at=NOW + 5_000)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -32,6 +32,31 @@ NAMES_SHOWN_MAX: Final = 20
 """The maximum number of signals, executions or capabilities that an explanation lists."""
 RUNS_NAMED_MAX: Final = 3
 """The maximum number of executions that a sentence names."""
+
+
+class KindSince(NamedTuple):
+    """The kind of an execution, and since when it has been running or queued."""
+
+    kind: str
+    since: int
+
+
+class WorkerLoad(NamedTuple):
+    """A worker, the number of its live leases, and their executions up to a limit."""
+
+    worker: WorkerRegistration
+    leases: int
+    runs: tuple[KindSince, ...]
+
+    @property
+    def slots(self) -> int:
+        """The number of the worker's slots."""
+        return self.worker.concurrency or 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the worker has a lease for each of its slots."""
+        return self.leases >= self.slots
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +96,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """The number of executions ahead of this execution in its lane, up to a limit."""
     ahead_is_all: bool = True
     """Whether ``ahead`` is the exact count rather than a lower bound."""
+    loads: tuple[WorkerLoad, ...] = ()
+    """The load of every worker that can run this queued execution, or of none if one has room for it."""
+    heads: tuple[KindSince, ...] = ()
+    """With ``loads``, this execution and the first of each queue that those workers serve in its lane."""
     kinds: dict[str, str] = {}
     """The kinds of the other executions that the explanation may name, by id."""
 

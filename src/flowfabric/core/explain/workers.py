@@ -8,6 +8,7 @@ from flowfabric.contracts.explaining import Detail, WaitingReason
 from flowfabric.contracts.policy import missing_capabilities
 from flowfabric.core.explain.facts import NAMES_SHOWN_MAX, Facts, Reason, counted, ending, listing
 from flowfabric.core.explain.held_back import with_hold_back
+from flowfabric.core.explain.slots import with_full_workers
 from flowfabric.core.instants import duration_words
 from flowfabric.core.journal.journal_formats import can_read, registered_formats
 from flowfabric.core.journal.roles import step_title
@@ -90,7 +91,7 @@ def explain_queued(facts: Facts) -> Reason:
 
 
 def _by_queue(facts: Facts) -> Reason:
-    execution, grant = facts.execution, facts.execution.grant
+    grant = facts.execution.grant
     if grant is not None and grant.expires_at > facts.now:
         return Reason(
             WaitingReason.GRANTED,
@@ -101,6 +102,11 @@ def _by_queue(facts: Facts) -> Reason:
         )
     if not capable_workers(facts):
         return explain_missing_worker(facts)
+    return with_full_workers(_place_in_queue(facts), facts)
+
+
+def _place_in_queue(facts: Facts) -> Reason:
+    execution = facts.execution
     details = {"ahead": facts.ahead, "ahead_is_all": facts.ahead_is_all, **worker_details(facts)}
     waiting, names = f"Waiting for a free worker in the lane {execution.lane_id!r}", (execution.lane_id,)
     if not facts.ahead:

@@ -60,6 +60,7 @@ SNAPSHOT_MAX: Final = 100_000
 """The maximum number of unfinished executions that are counted from one snapshot of their indexes."""
 LOADED_MAX: Final = 1_000
 LANES_MAX: Final = 100
+QUEUE_HEADS_MAX: Final = 5
 REASONS_MAX: Final = 100
 """The maximum number of distinct failure reasons that are read from the index of reasons.
 
@@ -121,6 +122,7 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
             continue
         if lane.namespace not in searches:
             searches[lane.namespace] = await Search.begin(engine, lane.namespace)
+        heads = await _queue_heads(searches[lane.namespace], lane.lane_id)
         lanes.append(
             LaneCounts(
                 namespace=lane.namespace,
@@ -128,7 +130,8 @@ async def count_states(engine: Context, args: CountStatesArgs, envelope: Envelop
                 states=await _by_state(
                     searches[lane.namespace], replace(criteria, lane=lane.lane_id), args.rows_max
                 ),
-                oldest_waiting_since=await _oldest_waiting_since(searches[lane.namespace], lane.lane_id),
+                oldest_waiting_since=heads[0][0] if heads else None,
+                queue_heads=tuple(members(heads[:QUEUE_HEADS_MAX])),
             )
         )
     return StateCounts(
@@ -174,13 +177,14 @@ def _is_covered(criteria: ExecutionFilter, plan: Plan) -> bool:
     return all(condition in plan.covers for condition in msgspec.to_builtins(criteria))
 
 
-async def _oldest_waiting_since(search: Search, lane: str) -> int | None:
+async def _queue_heads(search: Search, lane: str) -> list[Row]:
+    """Return the first execution of each queue of a lane with the start of its wait, oldest first."""
     plan = await search.plan(ExecutionFilter(state=PublicState.WAITING, lane=lane))
     queues = [scope for index, scope in plan.scopes if index == indexes.ELIGIBLE]
     store = search.engine.store
     heads = [row[1] for scope in queues for row in await store.read_index(indexes.ELIGIBLE, scope, limit=1)]
     waiting = await load_executions(search.engine, heads, None)
-    return min((execution.last_transition_at for execution in waiting), default=None)
+    return sorted((execution.last_transition_at, execution.execution_id) for execution in waiting)
 
 
 @operation(CountVersionsArgs)

@@ -18,7 +18,7 @@ from flowfabric.contracts.states import LifecyclePhase, TerminalOutcome
 from flowfabric.core import indexes
 from flowfabric.core.explain import explain, named_executions
 from flowfabric.core.explain.facts import Facts
-from flowfabric.core.indexes import eligible_scope, index_rows, index_scope
+from flowfabric.core.indexes import eligible_row, eligible_scope, index_rows, index_scope
 from flowfabric.core.journal.journal_formats import registered_formats
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps
 from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
@@ -48,6 +48,7 @@ from flowfabric.engine.claims.queue_names import QueueMatcher
 from flowfabric.engine.operations.lists import load_all, load_executions, load_one, members
 from flowfabric.engine.operations.locks import find_deadlock
 from flowfabric.engine.operations.registry import operation
+from flowfabric.engine.operations.slots import with_slots
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.engine.shares import add_shares
 
@@ -82,7 +83,8 @@ async def explain_execution(
     [execution] = executions
     now = await engine.store.now()
     workers = await live_workers(engine, execution, now)
-    ahead, ahead_is_all = await _ahead(engine, execution, workers)
+    queues, has_all_queues = await _competing_queues(engine, execution, workers)
+    ahead = await _ahead(engine, execution, queues)
     blocked = any(blocker.kind is BlockerKind.DEPENDENCIES for blocker in execution.blockers)
     edges = await _incoming_edges(engine, execution) if blocked else ()
     store, execution_id = engine.store, execution.execution_id
@@ -126,8 +128,10 @@ async def explain_execution(
         lost_wait=await lost_wait(store, execution),
         workers=workers,
         ahead=ahead,
-        ahead_is_all=ahead_is_all,
+        ahead_is_all=has_all_queues and ahead < AHEAD_MAX,
     )
+    if queues and len(workers) < WORKERS_MAX:
+        facts = await with_slots(engine, facts, queues)
     others = await load_executions(engine, named_executions(facts), execution.namespace)
     return explain(replace(facts, kinds={other.execution_id: other.execution_kind for other in others}))
 
@@ -229,16 +233,12 @@ async def live_workers(engine: Context, execution: Execution, now: int) -> tuple
     return tuple(worker for worker in workers if worker.expires_at > now)
 
 
-async def _ahead(
+async def _competing_queues(
     engine: Context, execution: Execution, workers: tuple[WorkerRegistration, ...]
-) -> tuple[int, bool]:
-    """Return how many executions are queued ahead of this execution, and whether that count is exact.
-
-    Only executions that compete for the same workers are counted.
-    """
-    own_row = next((row[2:] for row in index_rows(execution) if row[0] == indexes.ELIGIBLE), None)
-    if own_row is None:
-        return 0, True
+) -> tuple[list[str], bool]:
+    """Return the lane's queues that compete for a queued execution's workers, and whether that is all."""
+    if all(row[0] != indexes.ELIGIBLE for row in index_rows(execution)):
+        return [], True
     prefix = index_scope(execution.namespace, execution.lane_id, "")
     scopes = await engine.store.index_scopes(indexes.ELIGIBLE, prefix, limit=SCOPES_MAX)
     offers = {
@@ -252,14 +252,18 @@ async def _ahead(
     }
     matchers = [QueueMatcher(execution.namespace, [execution.lane_id], *offer) for offer in offers]
     capable = [matcher for matcher in matchers if matcher.serves(eligible_scope(execution))]
-    count = 0
-    for scope in scopes:
-        if not any(matcher.serves(scope) for matcher in capable):
-            continue
+    queues = [scope for scope in scopes if any(matcher.serves(scope) for matcher in capable)]
+    return queues, len(scopes) < SCOPES_MAX
+
+
+async def _ahead(engine: Context, execution: Execution, queues: list[str]) -> int:
+    """Return how many executions of these queues are ahead of this execution, up to ``AHEAD_MAX``."""
+    own_row, count = eligible_row(execution)[2:], 0
+    for scope in queues:
         rows = await engine.store.read_index(
             indexes.ELIGIBLE, scope, upto=own_row[0], limit=AHEAD_MAX + 1 - count
         )
         count += sum(row < own_row for row in rows)
         if count >= AHEAD_MAX:
-            return AHEAD_MAX, False
-    return count, len(scopes) < SCOPES_MAX
+            return AHEAD_MAX
+    return count

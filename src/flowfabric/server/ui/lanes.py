@@ -73,18 +73,31 @@ async def stalled_queues(request: PageRequest) -> list[StalledQueue]:
     """Return the queues that are stalled until an operator intervenes.
 
     Only the queues that have waited longest are checked. A queue is considered stalled if its first execution
-    is waiting for an operator.
+    is waiting for an operator, or no live worker can run the lane's oldest claimable execution.
     """
     by_age = sorted((await request.read(OPEN_WORK)).lanes, key=lambda lane: lane.oldest_waiting_since or 0)
     states = (PublicState.WAITING, PublicState.RATE_LIMITED)
-    queues = [(lane, state) for lane in by_age for state in states if lane.states[state].count]
+    queues = [
+        (lane, state)
+        for lane in by_age
+        for state in states
+        if lane.states[state].count or (state is PublicState.WAITING and lane.queue_heads)
+    ]
     stalled = []
     for lane, state in queues[:EXPLAINED_MAX]:
         head = ListExecutionSummariesArgs(lane_id=lane.lane_id, public_state=state, limit=1)
-        for first in (await request.engine.execute(head, namespace=lane.namespace)).executions:
-            explanation = await request.execute(ExplainExecutionArgs(execution_id=first.execution_id))
-            if explanation is not None and explanation.code in NEEDS_OPERATOR:
-                stalled.append(StalledQueue(lane, state, explanation))
+        listed = await request.engine.execute(head, namespace=lane.namespace)
+        ids = [first.execution_id for first in listed.executions]
+        if state is PublicState.WAITING:
+            # The list begins with the runs that wait for a lock, and lacks those that have lost their worker.
+            ids += lane.queue_heads[:1]
+        for execution_id in dict.fromkeys(ids):
+            explanation = await request.execute(ExplainExecutionArgs(execution_id=execution_id))
+            if explanation is not None and (
+                explanation.code in NEEDS_OPERATOR or explanation.details.get("capable_workers") == 0
+            ):
+                stalled.append(StalledQueue(lane, explanation.public_state, explanation))
+                break
     return stalled
 
 

@@ -16,7 +16,8 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.tallies import ReadTalliesArgs
 from flowfabric.server.ui.charts import MINUTE_MS, Chart, bars_of, outcome_panels
 from flowfabric.server.ui.formats import total
-from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, live_workers, stalled_queues
+from flowfabric.server.ui.full_lanes import full_lanes, workers_and_slow_lanes
+from flowfabric.server.ui.lanes import OPEN_WORK, WORKERS, stalled_queues
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import RECENT, Context, page
 
@@ -27,7 +28,7 @@ FAILING: Final = ListFailureReasonsArgs(failing=True, limit=PAGE_ROWS_MAX)
 FAILING_SHOWN: Final = 50
 
 
-@page("", "overview", "list_failure_reasons", probe=live_workers, query=("since",))
+@page("", "overview", "list_failure_reasons", probe=workers_and_slow_lanes, query=("since",))
 async def overview(request: PageRequest) -> Context:
     """Show the recent failures, current load and pending work that an on-call operator needs first."""
     since = request.query("since") or RECENT
@@ -67,6 +68,7 @@ async def overview(request: PageRequest) -> Context:
         "counts": await request.read(OPEN_WORK),
         "workers": sum(worker.alive for worker in (await request.read(WORKERS)).workers),
         "stalled_queues": stalled,
+        "full_lanes": await full_lanes(request),
         "questions": (await request.read(ListQuestionsArgs())).questions[:3],
         "bulks": [bulk for bulk in bulks if bulk.state is BulkState.RUNNING or bulk.started_at >= since_ms],
         "live": {"tallies": 1},

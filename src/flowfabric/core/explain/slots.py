@@ -1,0 +1,66 @@
+"""Explanations of a queue whose workers have no free slot.
+
+The store knows a worker's leases, not its slots. A handler that has lent its slot still has a lease, and a
+thread that outlives its run has none, so nothing is said unless each worker has a lease for every slot.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+from msgspec.structs import replace
+
+from flowfabric.contracts.explaining import Detail
+from flowfabric.core.explain.facts import Facts, Reason, counted, listing
+from flowfabric.core.instants import duration_words
+
+LONG_WAIT_MS: Final = 60_000
+"""How long a run must have waited before full workers are reported."""
+HANDLERS_NAMED_MAX: Final = 5
+FULL_ADVICE: Final = (
+    "Start more workers, or cancel the runs that hang; a blocked thread keeps its slot for five more "
+    "minutes, unless you restart its worker. To prevent this, give the handler a `timeout`, or limit its "
+    "slots with `per_worker`."
+)
+
+
+def with_full_workers(reason: Reason, facts: Facts) -> Reason:
+    """Add the handlers that hold the slots, if the workers are full and a run has waited long for them."""
+    loads = facts.loads
+    since = min((head.since for head in facts.heads), default=facts.now)
+    if not loads or not all(load.is_full for load in loads) or facts.now - since < LONG_WAIT_MS:
+        return reason
+    starts: dict[str, list[int]] = defaultdict(list)
+    for run in (run for load in loads for run in load.runs):
+        starts[run.kind].append(run.since)
+    kinds = sorted(starts, key=lambda kind: (-len(starts[kind]), kind))
+    named = tuple(kinds[:HANDLERS_NAMED_MAX])
+    is_all = all(len(load.runs) == load.leases for load in loads)
+    phrases = [
+        f"{'' if is_all else 'at least '}{counted(len(starts[kind]), 'run')} of {kind!r} "
+        f"(for up to {duration_words(facts.now - min(starts[kind]))})"
+        for kind in named
+    ]
+    if len(kinds) > len(named):
+        phrases.append(f"the runs of {counted(len(kinds) - len(named), 'other handler')}")
+    slots = sum(load.slots for load in loads)
+    verb = "held" if sum(load.leases for load in loads) == slots else "shared"
+    holders = f"The {f'{slots:,} slots are' if slots > 1 else 'only slot is'} {verb} by {listing(phrases)}."
+    sentence = (
+        f"{reason.sentence} Every worker that can run it is full, and the lane has had a queue for "
+        f"{duration_words(facts.now - since)}. {holders}"
+    )
+    details: dict[str, Detail] = {
+        "queued_since": since,
+        "slots": slots,
+        "slot_holders": named,
+        "slots_sentence": holders,
+    }
+    return replace(
+        reason,
+        sentence=sentence,
+        advice=FULL_ADVICE,
+        details=reason.details | details,
+        names=(*reason.names, *named),
+    )
