@@ -130,7 +130,7 @@ async def test_a_limit_does_not_shrink_the_claims_of_other_runs(app, gauge):
 
 
 @pytest.mark.parametrize("has_others", [False, True])
-async def test_a_worker_at_its_limit_stops_claiming(ff, simulating, gauge, monkeypatch, has_others):
+async def test_a_worker_at_its_limit_stops_claiming(ff, gauge, monkeypatch, has_others):
     export, may_end = held(ff, gauge, per_worker=1)
     if has_others:
         ff.handler(ping)
