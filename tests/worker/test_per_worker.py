@@ -71,6 +71,10 @@ async def until_states(runs, **wanted):
     await until(are_there)
 
 
+async def is_limit_named(run):
+    return "`per_worker` limits that handler to 2" in (await run.explain()).sentence
+
+
 def claims_of(ff, monkeypatch):
     """Return a list that gets the number of runs of each claim."""
     counts, execute = [], ff.engine.execute
@@ -91,6 +95,8 @@ async def test_further_runs_stay_queued_delay_no_others_and_start_at_once(ff, si
     async with simulating(ff, concurrency=4):
         runs = await ff.submit_many(export, [None] * 5)
         await until_states(runs, active=2, waiting=3)
+        waiting = [run for run in runs if await run.state() == "waiting"]
+        await until(lambda: is_limit_named(waiting[0]))
         await until_states(await ff.submit_many(order, [None] * 6), completed=6)
         may_end.release()
         await until_states(runs, completed=1, active=2, waiting=2)

@@ -22,12 +22,14 @@ from flowfabric.contracts.ids import (
     Name,
     Namespace,
     OptionalName,
+    PerWorker,
     TimestampMs,
     Versions,
     WorkerId,
     WorkerInstanceId,
 )
 from flowfabric.contracts.limits import (
+    KINDS_PER_WORKER_MAX,
     LANES_PER_WORKER_MAX,
     LEASE_TTL_MS_MAX,
     PAGE_ROWS_MAX,
@@ -103,6 +105,10 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     """The length of time for which the worker is considered alive after its last heartbeat."""
     concurrency: Annotated[int, Meta(ge=1, le=U32_MAX)] | None = None
     """The maximum number of handlers that the worker runs concurrently."""
+    per_worker: Annotated[dict[Name, PerWorker], Meta(max_length=KINDS_PER_WORKER_MAX)] = msgspec.field(
+        default_factory=dict
+    )
+    """The lower maximum that the worker applies to some kinds. It is used only for explanations."""
     host: Name | None = None
     pid: Amount | None = None
     draining: bool = False

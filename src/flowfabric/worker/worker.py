@@ -769,6 +769,7 @@ class Worker:
             # execution to be taken away before its lease expires.
             ttl_ms=max(options.lease_ttl_ms, WORKER_TTL_MS),
             concurrency=options.concurrency,
+            per_worker={kind: one.per_worker for kind, one in self._handlers.items() if one.per_worker},
             host=socket.gethostname(),
             pid=os.getpid(),
         )

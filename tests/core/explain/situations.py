@@ -253,6 +253,10 @@ SITUATIONS = {
     "a free worker, in a queue": facts(workers=worker(), ahead=12),
     "full workers": loaded(4, "report", "export", "export", "export"),
     "full workers, for less than a minute": loaded(1, "export", waited=MINUTE - 1),
+    "a handler's limit": loaded(2, "parent", "order", per_worker={"order": 1}),
+    "a handler's limit, in a queue": facts(
+        workers=worker(per_worker={"order": 3}) + worker(per_worker={"order": 2}), ahead=12
+    ),
     "full workers, with one slot": loaded(1, "export", waited=MINUTE),
     "full workers, with more runs than are read": loaded(2_000, *"abcdefg", leases=2_001),
     "a free worker, in a long queue": facts(workers=worker(), ahead=1_000, ahead_is_all=False),

@@ -84,6 +84,19 @@ async def test_neither_a_run_without_a_handler_nor_an_idle_worker_without_it_hid
     assert NOTICE in overview
 
 
+async def test_runs_at_their_handlers_limit_neither_cause_nor_hide_the_notice(bed, client):
+    await hire(bed, "a", 2, "export", "order", per_worker={"export": 1})
+    export = await bed.create(execution_kind="export")
+    await bed.advance(5 * MINUTE)
+    order = await bed.create(execution_kind="order")
+    assert "slot_holders" not in (await why(bed, order)).details
+    await bed.advance(MINUTE)
+    assert NOTICE in await read(client, "/ui/")
+    page = await read(client, f"/ui/executions/{short_execution_id(export)}")
+    assert "<code>per_worker</code> limits that handler to 1" in page
+    assert "slots" not in text(page)
+
+
 async def test_only_so_many_running_runs_are_loaded(bed, monkeypatch):
     monkeypatch.setattr(slots, "RUNS_MAX", 2)
     await hire(bed, "a", 3, *["export"] * 3)
@@ -134,6 +147,8 @@ NOT_FULL = {
     "a draining worker": lambda bed: hire(bed, "a", 1, "export", draining=True),
     "a full worker of another lane": lambda bed: hire(bed, "a", 1, "export", lanes=("bulk",), lane="bulk"),
     "a full worker without the handler": lambda bed: hire(bed, "a", 1, "export", kinds=frozenset({"export"})),
+    "a handler at its limit": lambda bed: hire(bed, "a", 4, "order", per_worker={"order": 1}),
+    "a limit beside lent slots": lambda bed: hire(bed, "a", 2, "export", "order", per_worker={"order": 1}),
     "a paused lane": paused,
     "a finished run": finished,
     "a sleeping run": sleeping,

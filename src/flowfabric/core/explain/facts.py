@@ -58,6 +58,11 @@ class WorkerLoad(NamedTuple):
         """Whether the worker has a lease for each of its slots."""
         return self.leases >= self.slots
 
+    def is_at_limit(self, kind: str) -> bool:
+        """Return whether the worker has as many runs of a kind as its ``per_worker`` allows."""
+        limit = self.worker.per_worker.get(kind)
+        return limit is not None and sum(run.kind == kind for run in self.runs) >= limit
+
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """An execution and the related records that are needed to explain its state."""

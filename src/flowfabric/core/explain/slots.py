@@ -28,8 +28,12 @@ FULL_ADVICE: Final = (
 def with_full_workers(reason: Reason, facts: Facts) -> Reason:
     """Add the handlers that hold the slots, if the workers are full and a run has waited long for them."""
     loads = facts.loads
-    since = min((head.since for head in facts.heads), default=facts.now)
+    # A run at its handler's limit would wait even beside a free slot, so its wait proves nothing.
+    heads = [head for head in facts.heads if not any(load.is_at_limit(head.kind) for load in loads)]
+    since = min((head.since for head in heads), default=facts.now)
     if not loads or not all(load.is_full for load in loads) or facts.now - since < LONG_WAIT_MS:
+        return reason
+    if any(load.is_at_limit(facts.execution.execution_kind) for load in loads):
         return reason
     starts: dict[str, list[int]] = defaultdict(list)
     for run in (run for load in loads for run in load.runs):

@@ -106,15 +106,24 @@ def _by_queue(facts: Facts) -> Reason:
 
 
 def _place_in_queue(facts: Facts) -> Reason:
-    execution = facts.execution
+    lane, kind = facts.execution.lane_id, facts.execution.execution_kind
     details = {"ahead": facts.ahead, "ahead_is_all": facts.ahead_is_all, **worker_details(facts)}
-    waiting, names = f"Waiting for a free worker in the lane {execution.lane_id!r}", (execution.lane_id,)
-    if not facts.ahead:
-        advice = "Wait, or start more workers."
-        return Reason(WaitingReason.CLAIMABLE, f"{waiting}. This run is next.", advice, details, names)
-    ahead = f"{'' if facts.ahead_is_all else 'at least '}{counted(facts.ahead, 'other run')}"
-    advice = "Start more workers, or raise the run's priority."
-    return Reason(WaitingReason.WAITING_ITS_TURN, f"{waiting}, behind {ahead}.", advice, details, names)
+    code, behind, advice = WaitingReason.CLAIMABLE, "", "Wait, or start more workers."
+    if facts.ahead:
+        code, advice = WaitingReason.WAITING_ITS_TURN, "Start more workers, or raise the run's priority."
+        behind = f", behind {'' if facts.ahead_is_all else 'at least '}{counted(facts.ahead, 'other run')}"
+    limits = sorted(
+        {worker.per_worker[kind] for worker in capable_workers(facts) if kind in worker.per_worker}
+    )
+    if not limits:
+        sentence = f"Waiting for a free worker in the lane {lane!r}{behind or '. This run is next'}."
+        return Reason(code, sentence, advice, details, (lane,))
+    sentence = (
+        f"Waiting for a worker with room for {kind!r} in the lane {lane!r}{behind}. "
+        f"The option `per_worker` limits that handler to {' or '.join(map(str, limits))} at once on a worker."
+    )
+    advice = "Wait, start more workers, or raise that limit. If runs of that handler hang, cancel them."
+    return Reason(code, sentence, advice, details | {"per_worker": limits[-1]}, (lane, kind))
 
 
 def explain_missing_worker(facts: Facts) -> Reason:

@@ -31,6 +31,8 @@ class WorkerRegistration(Record):
     """The execution kinds that the worker has handlers for, sorted. Empty if it accepts every kind."""
     versions: dict[str, int] = {}
     """The worker's handler versions by execution kind. Handlers at version 1 are not listed."""
+    per_worker: dict[str, int] = {}
+    """The option ``per_worker`` of the handlers that have it. Only explanations read it."""
     journal_formats: tuple[int, ...] = ()
     """The journal formats that the worker reads, sorted. Empty if it states none."""
     runs_duties: bool = False

@@ -83,6 +83,7 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         capabilities=check_capabilities(args.capabilities, "worker"),
         kinds=tuple(sorted(args.kinds)),
         versions=dict(sorted(args.versions.items())),
+        per_worker=dict(sorted(args.per_worker.items())),
         journal_formats=tuple(sorted(args.journal_formats)),
         ttl_ms=args.ttl_ms,
         registered_at=work.now if existing is None else existing.registered_at,

@@ -10,6 +10,7 @@ from flowfabric.errors import ExecutionNotEligible
 from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
 
 STAY = {"stay": 1} if "stay" in inspect.signature(FlowFabric.handler).parameters else {}
+PER_WORKER = {"per_worker": 1} if "per_worker" in inspect.signature(FlowFabric.handler).parameters else {}
 
 
 class KilledInCleanUp(Untouched):
@@ -99,6 +100,17 @@ class KilledAfterShortSleeps(Untouched):
             await task.step("poll", self.do, f"poll {number}")
             await task.sleep(0.05)
         return "ready"
+
+
+class OnePerWorker(Case):
+    input, end, effects = "", ["a", "b", "c"], ("a", "b", "c")
+
+    @handler(**PER_WORKER)
+    async def main(self, task: Task, name: str = "") -> list[str] | str:
+        if name:
+            return await task.step("export", self.do, name)
+        await task.wait_for_signal("go")
+        return [await task.call(self.main, one) for one in "abc"]
 
 
 class HeldBack(Case):
