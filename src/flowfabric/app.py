@@ -33,6 +33,7 @@ from flowfabric.client.flows import Flow, FlowRun, require_flow
 from flowfabric.client.kinds import KindList
 from flowfabric.client.locks import read_state
 from flowfabric.client.registry import HandlerRegistry
+from flowfabric.client.retention import change_periods, period_of, read_status
 from flowfabric.client.run_calls import Sender, handler_calls, journalled, send
 from flowfabric.client.runs import Run
 from flowfabric.client.schedules import Schedule, Schedules, schedule_creation
@@ -42,6 +43,7 @@ from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
+from flowfabric.contracts.retention import RetentionStatus, SetRetentionArgs, UnsetRetentionArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.tallies import ListKindsArgs
 from flowfabric.handlers import Handler, Target, unbound
@@ -95,7 +97,7 @@ class FlowFabric(HandlerRegistry):
             seconds or as a timedelta. Ignored, with a warning, if the URL points to a server.
         retention: how long to keep ended runs and flows, and the event log, in seconds or as a timedelta;
             ``math.inf`` keeps them for ever. Defaults to ``FF_RETENTION`` (such as ``7d``, or ``off``), or
-            else to one day.
+            else to one day. Periods in the store replace this one and the next; see ``set_retention``.
         failed_retention: how long to keep failed and expired runs and flows. Defaults to
             ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days.
         layers: middleware around the engine, innermost first; see ``flowfabric.engine.layers``.
@@ -267,12 +269,13 @@ class FlowFabric(HandlerRegistry):
     def _scanners_of(self, engine: AnyEngine) -> DutyRunner | None:
         from flowfabric.client.connect import duties_of
 
-        return duties_of(
-            engine,
-            reclaim_grace_ms=self._reclaim_grace_ms,
-            retention_ms=self._retention_ms,
-            failed_retention_ms=self._failed_retention_ms,
-        )
+        with self._warnings.applied():
+            return duties_of(
+                engine,
+                reclaim_grace_ms=self._reclaim_grace_ms,
+                retention_ms=self._retention_ms,
+                failed_retention_ms=self._failed_retention_ms,
+            )
 
     async def _started_engine(self) -> AnyEngine:
         from flowfabric.client.connect import open_engine
@@ -284,7 +287,7 @@ class FlowFabric(HandlerRegistry):
                     log,
                     Code.SETTING_IGNORED,
                     "retention is ignored when the URL points to a server",
-                    "Set FF_RETENTION on the server instead",
+                    "Store the periods with `flowfabric retention --set`, or set FF_RETENTION on the server",
                 )
             if self._reclaim_grace_ms and self._store is None and is_server(self.url):
                 warn(
@@ -842,6 +845,46 @@ class FlowFabric(HandlerRegistry):
     async def _set_lane_state(self, lane: str, state: LaneState, reason: str) -> None:
         command = SetLaneStateArgs(namespace=self.namespace, lane_id=lane, state=state, reason=reason)
         await self.engine.execute(command)
+
+    async def retention(self) -> RetentionStatus:
+        """Return the retention periods in the store, and the settings of this process and the live workers.
+
+        Through a server, this needs an admin of all namespaces, as changing the periods does.
+        """
+        return await read_status(self.engine)
+
+    async def set_retention(
+        self,
+        retention: timedelta | float | None = None,
+        *,
+        failed_retention: timedelta | float | None = None,
+        reason: str = "",
+    ) -> RetentionStatus:
+        """Store retention periods for all namespaces, which replace every process's own settings.
+
+        The call removes nothing itself, but after a shortening the background duties soon do. The result's
+        ``earlier_workers`` ignore stored periods, so keep ``FF_RETENTION`` until no old process is left.
+
+        Args:
+            retention: how long to keep ended runs and flows, and the event log, in seconds or as a timedelta;
+                ``math.inf`` keeps them for ever. None leaves the stored period as it is.
+            failed_retention: the same for failed and expired runs and flows.
+            reason: a note for the operator log.
+
+        Raises:
+            InvalidInput: no periods are stored yet, and one is missing.
+            Unavailable: the server is of an earlier release.
+        """
+        command = SetRetentionArgs(
+            retention_ms=period_of(retention, "retention"),
+            failed_retention_ms=period_of(failed_retention, "failed_retention"),
+            reason=reason,
+        )
+        return await change_periods(self.engine, command)
+
+    async def unset_retention(self, *, reason: str = "") -> RetentionStatus:
+        """Remove the stored retention periods, so that each process removes runs by its own settings."""
+        return await change_periods(self.engine, UnsetRetentionArgs(reason=reason))
 
     def _sender(self) -> Sender:
         return Sender(lambda: self.engine, self.namespace)

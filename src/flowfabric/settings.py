@@ -216,7 +216,8 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d",
-        summary="how long to keep ended runs and flows, and the event log, such as `7d`, or `off`",
+        summary="how long to keep ended runs and flows, and the event log, such as `7d`, or `off`; "
+        "[stored periods](deployment.md#retention) replace it",
     ),
     Setting(
         name="failed_retention",
@@ -224,7 +225,8 @@ COMMON: Final = (
         rejects_empty=True,
         read=retention_ms,
         default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
-        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`",
+        summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`; stored periods "
+        "replace it",
     ),
     Setting(
         name="waitpoint_hmac_secret",

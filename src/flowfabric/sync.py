@@ -100,6 +100,12 @@ class FlowFabric(HandlerRegistry):
     """Reject new submissions to a lane, and stop workers from claiming runs from it."""
     resume_lane = blocking(AsyncFlowFabric.resume_lane)
     """Reopen a lane, so that it accepts submissions and workers claim runs from it again."""
+    retention = blocking(AsyncFlowFabric.retention)
+    """Return the retention periods in the store, and the settings of this process and the live workers."""
+    set_retention = blocking(AsyncFlowFabric.set_retention)
+    """Store retention periods for all namespaces, which replace every process's own settings."""
+    unset_retention = blocking(AsyncFlowFabric.unset_retention)
+    """Remove the stored retention periods, so that each process removes runs by its own settings."""
 
     if TYPE_CHECKING:
         # The type of `blocking_twin` cannot carry overloads.

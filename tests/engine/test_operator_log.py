@@ -75,7 +75,7 @@ from flowfabric.contracts.quotas import (
     DeclareQuotaPolicyArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.contracts.retention import SetRetentionArgs, TrimRetentionArgs, UnsetRetentionArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.suspensions import CloseWaitpointArgs, ResumeExecutionArgs, SuspendExecutionArgs
@@ -118,6 +118,7 @@ NO_ACTS: Final = {
     "release_admission": BY_THE_ENGINE,
     "resolve_dependency": BY_THE_ENGINE,
     "read_hash_seed": "it only reads, and reading commits nothing",
+    "read_retention": "it only reads, and reading commits nothing",
     "read_waitpoint_token": "it only reads, and reading commits nothing",
     "record_spend": SPENDING,
     "release_budget": SPENDING,
@@ -440,6 +441,15 @@ async def trimming(engine: Engine) -> Command[Any]:
     return TrimRetentionArgs(retention_ms=86_400_000)
 
 
+async def storing_periods(engine: Engine) -> Command[Any]:
+    return SetRetentionArgs(retention_ms=7 * DAY_MS, failed_retention_ms="off", reason="why")
+
+
+async def unsetting_periods(engine: Engine) -> Command[Any]:
+    await engine.execute(await storing_periods(engine))
+    return UnsetRetentionArgs(reason="why")
+
+
 ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
     "answer_question": (
         answering,
@@ -523,6 +533,12 @@ ACTS: Final[dict[str, tuple[Scene, str, dict[str, object]]]] = {
     ),
     "run_now": (running_now, "ran_now", {"reason": "why"}),
     "set_lane_state": (changing_a_lane, "lane_state_set", {"old": "active", "new": "paused"}),
+    "set_retention": (storing_periods, "retention_set", {"new": "7d (failed runs: off)", "reason": "why"}),
+    "unset_retention": (
+        unsetting_periods,
+        "retention_unset",
+        {"old": "7d (failed runs: off)", "reason": "why"},
+    ),
     "trim_retention": (trimming, "retention_trimmed", {"retention_ms": 86_400_000}),
     "unblock_execution": (unblocking, "unblocked", {"blocking_reason": "paused_by_operator"}),
     "unpause_execution": (unpausing, "unpaused", {"old": "waiting"}),

@@ -114,15 +114,18 @@ BLIND = {
     "ping",
     "read_budget_history",
     "read_hash_seed",
+    "read_retention",
     "resolve_execution_flow_id",
     "rotate_waitpoint_hmac_secret",
     "rotate_waitpoint_hmac_secret_all",
     "scan_eligible",
     "seed_waitpoint_hmac_secret",
     "server_time",
+    "set_retention",
     "stage_dependency_edge",
     "tail_events",
     "trim_retention",
+    "unset_retention",
 }
 """Operations that tell their owner no more: because it has nothing of the kind, or they name nothing."""
 

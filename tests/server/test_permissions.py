@@ -10,7 +10,12 @@ from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs, SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.questions import ListQuestionsArgs
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, DeclareQuotaPolicyArgs
-from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.contracts.retention import (
+    ReadRetentionArgs,
+    SetRetentionArgs,
+    TrimRetentionArgs,
+    UnsetRetentionArgs,
+)
 from flowfabric.server.auth import Principal, Role
 from flowfabric.server.permissions import as_principal, roles_for
 from tests.core.harness import new_execution_id, new_id
@@ -66,7 +71,8 @@ def test_an_operator_may_start_every_bulk_action_except_a_deletion():
 
 def test_an_admin_of_one_namespace_may_not_affect_all_namespaces():
     seed = SeedWaitpointHmacSecretArgs(kid="k1", secret_hex="ab" * 32)
-    for command in (TrimRetentionArgs(), ListWaitpointHmacKidsArgs(), seed):
+    periods = ReadRetentionArgs(), SetRetentionArgs(retention_ms=0), UnsetRetentionArgs()
+    for command in (*periods, TrimRetentionArgs(), ListWaitpointHmacKidsArgs(), seed):
         with pytest.raises(errors.Unauthorized, match="all namespaces"):
             as_principal(holder(Role.ADMIN, "shop"), command)
         assert as_principal(holder(Role.ADMIN), command) == command
@@ -110,6 +116,9 @@ def test_a_submitter_only_confirms_the_limits_that_workers_and_operators_create(
         ("send_signal", {"signal", "operator", "admin"}),
         ("read_waitpoint_token", {"operator", "admin"}),
         ("delete_flow", {"admin"}),
+        ("read_retention", {"admin"}),
+        ("set_retention", {"admin"}),
+        ("unset_retention", {"admin"}),
     ],
 )
 def test_an_operation_is_open_to_its_role_and_to_the_roles_that_include_it(operation, roles):

@@ -43,7 +43,8 @@ def check_ignored_options(arguments: Namespace) -> None:
     # With --everywhere, a key is still looked up in the namespace.
     is_store_wide = command in STORE_WIDE or (given.get("everywhere") and not given.get("key"))
     if arguments.has_namespace_flag and is_store_wide:
-        if command in DESTROYS_EVERYWHERE and (other := run(_other_namespace(arguments))):
+        destroys = command in DESTROYS_EVERYWHERE and arguments.writes
+        if destroys and (other := run(_other_namespace(arguments))):
             raise _refusal(command, "--namespace", f"all namespaces, including {other!r}")
         ignored.append("--namespace, because it covers all namespaces")
     if command == "budget reset":

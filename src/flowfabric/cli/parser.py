@@ -34,8 +34,8 @@ ENVIRONMENT: Final = {
     "FF_URL": "URL of the store or server; --url overrides it",
     "FF_TOKEN": "API token, used when the URL points to a server",
     "FF_NAMESPACE": "namespace to work in; --namespace overrides it",
-    "FF_RETENTION": "how long workers and `retention` keep ended runs, such as 7d, or off "
-    f"(default: {constants.DEFAULT_RETENTION_DAYS}d)",
+    "FF_RETENTION": "how long workers and `retention` keep ended runs, such as 7d, or off, unless periods "
+    f"are stored (default: {constants.DEFAULT_RETENTION_DAYS}d)",
     "FF_FAILED_RETENTION": "how long to keep failed and expired runs "
     f"(default: FF_RETENTION if set, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d)",
     "FF_WAITPOINT_HMAC_SECRET": "signing secret of 64 hexadecimal digits that the first worker, `keys seed` "
@@ -80,6 +80,8 @@ def parse_arguments(argv: Sequence[str] | None, project: Project | None = None) 
     parsed = vars(arguments)
     if specs := parsed.get("action_specs"):
         arguments.writes = specs[arguments.action].writes
+    elif arguments.verb == "retention":
+        arguments.writes = not arguments.show
     arguments.json, arguments.config = parsed.get("json", False), parsed.get("config")
     arguments.has_namespace_flag = bool(parsed.get("namespace"))
     return arguments
@@ -663,6 +665,36 @@ def _keys_verb(verbs: Any) -> None:
     )
 
 
+def _retention_verb(verbs: Any) -> None:
+    summary = "delete ended runs past their retention period in all namespaces, or store the periods"
+    verb = _verb(verbs, "retention", summary, "retention:retention", writes=True)
+    verb.add(
+        "--older-than TIME",
+        "delete runs that ended longer ago than this",
+        values.duration_ms,
+        shown=f"the stored periods, else FF_RETENTION, else {constants.DEFAULT_RETENTION_DAYS}d; "
+        f"for failed runs FF_FAILED_RETENTION, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d",
+    )
+    most = constants.PAGE_ROWS_MAX
+    verb.add(
+        "--limit N",
+        f"maximum number of runs and flows to examine, up to {most}",
+        values.positive,
+        default=most,
+        shown=most,
+    )
+    verb.add(
+        "--set TIME",
+        "store how long all processes keep ended runs, such as 30d, or off; the first time, add --set-failed",
+        values.retention_period,
+    )
+    verb.add("--set-failed TIME", "store how long they keep failed and expired runs", values.retention_period)
+    verb.add("--show", "show the stored periods, or else the settings of the live workers")
+    verb.add("--unset", "remove the stored periods, so that each process uses its own settings")
+    verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
+    verb.add("--yes", "shorten the periods without asking for confirmation")
+
+
 def _store_verbs(verbs: Any) -> None:
     verb = _verb(
         verbs, "audit", "check the stored data for violated invariants", "maintenance:run_audit", writes=False
@@ -673,23 +705,7 @@ def _store_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "sweep-blobs", summary, "blobs:sweep_blobs", writes=True)
     verb.add("APP", _APP)
 
-    summary = "delete ended runs past their retention period, in all namespaces, in one pass"
-    verb = _verb(verbs, "retention", summary, "maintenance:trim", writes=True)
-    verb.add(
-        "--older-than TIME",
-        "delete runs that ended longer ago than this",
-        values.duration_ms,
-        shown=f"FF_RETENTION, else {constants.DEFAULT_RETENTION_DAYS}d; for failed runs "
-        f"FF_FAILED_RETENTION, else {constants.DEFAULT_FAILED_RETENTION_DAYS}d",
-    )
-    most = constants.PAGE_ROWS_MAX
-    verb.add(
-        "--limit N",
-        f"maximum number of runs and flows to examine, up to {most}",
-        values.positive,
-        default=most,
-        shown=most,
-    )
+    _retention_verb(verbs)
 
     verb = _verb(verbs, "migrate", "bring the store's schema up to date", "maintenance:migrate", writes=True)
     verb.add("--check", "only show the store format and pending migrations; exit with 1 if any is pending")

@@ -35,6 +35,11 @@ def duration_ms(text: str) -> int:
         raise ArgumentTypeError(str(error)) from error
 
 
+def retention_period(text: str) -> int | str:
+    """Parse a duration into milliseconds, or accept ``off``."""
+    return text if text == "off" else duration_ms(text)
+
+
 def overlap(text: str) -> Any:
     """Parse an overlap policy, such as ``skip``, ``debounce:10s:1m`` or ``batch:100:5s``.
 

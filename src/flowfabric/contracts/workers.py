@@ -39,6 +39,7 @@ from flowfabric.contracts.limits import (
     WORKER_TTL_MS,
 )
 from flowfabric.contracts.policy import check_capabilities
+from flowfabric.contracts.retention import RetentionPeriods
 from flowfabric.errors import InvalidInput
 
 WorkerTtlMs: TypeAlias = Annotated[int, Meta(ge=1, le=LEASE_TTL_MS_MAX)]
@@ -118,6 +119,10 @@ class RegisterWorkerArgs(Command[RegisterWorkerResult]):
     """The journal formats that the worker states in its claims. If empty, it may read 1 to 3."""
     runs_duties: bool = False
     """Whether the worker's process runs the background duties, so that other processes may stand by."""
+    own_retention: RetentionPeriods | None = None
+    """The retention that the worker's process is set to, if it removes runs."""
+    reads_stored_retention: bool = False
+    """Whether the worker's release lets stored retention periods replace its own settings."""
 
     def validate(self) -> None:
         """Validate the capabilities, and check that the namespace and instance id fit into an index row."""

@@ -13,6 +13,8 @@ from flowfabric.contracts.limits import (
     IDLE_FLOW_RETENTION_MS,
     SAFE_INTEGER_MAX,
 )
+from flowfabric.contracts.retention import RetentionPeriods
+from flowfabric.core.instants import shown_duration
 from flowfabric.core.records import (
     FAILED_PERIOD,
     FAILURES,
@@ -23,6 +25,7 @@ from flowfabric.core.records import (
 )
 
 if TYPE_CHECKING:
+    from flowfabric.contracts.retention import RetentionPeriod
     from flowfabric.core.records import Execution, Flow, FlowProgress
 
 RECHECK_MS_MIN: Final = 600_000
@@ -34,10 +37,34 @@ NO_HOLD: Final = RetentionHold(NO_PERIOD, 0)
 
 
 class RetentionPolicy(NamedTuple):
-    """The lengths of the retention periods, as the process that deletes has them configured."""
+    """The lengths of the retention periods: those in the store, or else those of the process that deletes."""
 
     retention_ms: int
     failed_retention_ms: int | None
+
+    @classmethod
+    def of(cls, periods: RetentionPeriods) -> RetentionPolicy:
+        """Return the policy with these periods. One that is off outlasts every record."""
+        both = periods.retention_ms, periods.failed_retention_ms
+        return cls(*(SAFE_INTEGER_MAX if isinstance(period, str) else period for period in both))
+
+    @classmethod
+    def of_settings(cls, retention_ms: int | None, failed_retention_ms: int | None) -> RetentionPolicy:
+        """Return the policy of a process's settings, in which ``retention_ms=None`` turns off all removal."""
+        return KEEP_ALL if retention_ms is None else cls(retention_ms, failed_retention_ms)
+
+    @property
+    def periods(self) -> RetentionPeriods:
+        """The two periods, as commands and records state them."""
+        failed_ms = self.length_ms(FAILED_PERIOD)
+        return RetentionPeriods(
+            retention_ms="off" if self.retention_ms >= SAFE_INTEGER_MAX else self.retention_ms,
+            failed_retention_ms="off" if failed_ms >= SAFE_INTEGER_MAX else failed_ms,
+        )
+
+    def shortens(self, other: RetentionPolicy) -> bool:
+        """Return whether either period is shorter than that of another policy."""
+        return any(self.length_ms(one) < other.length_ms(one) for one in (ORDINARY_PERIOD, FAILED_PERIOD))
 
     def length_ms(self, period: str) -> int:
         if period == FAILED_PERIOD and self.failed_retention_ms is not None:
@@ -86,6 +113,24 @@ class RetentionPolicy(NamedTuple):
         if hold == WHILE_OPEN:
             return min(max(self.retention_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
         return RECHECK_MS_MAX
+
+
+KEEP_ALL: Final = RetentionPolicy(SAFE_INTEGER_MAX, SAFE_INTEGER_MAX)
+"""The policy under which nothing is removed."""
+
+
+def shown_period(period: RetentionPeriod) -> str:
+    """Format a period for people."""
+    return period if isinstance(period, str) else shown_duration(period)
+
+
+def shown_periods(periods: RetentionPeriods) -> str:
+    """Format both periods for people.
+
+    >>> shown_periods(RetentionPeriods(retention_ms=30 * DAY_MS, failed_retention_ms="off"))
+    '30d (failed runs: off)'
+    """
+    return f"{shown_period(periods.retention_ms)} (failed runs: {shown_period(periods.failed_retention_ms)})"
 
 
 def first_hold(execution: Execution, now: int) -> RetentionHold:

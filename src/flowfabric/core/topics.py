@@ -15,6 +15,8 @@ REGISTRY: Final = "registry"
 """The topic published when a worker registers, starts to drain or leaves."""
 DUTY_RANKS: Final = "due/ranks"
 """The topic published together with ``REGISTRY``, for the duties. Its first part marks it as theirs."""
+RETENTION_PERIODS: Final = "due/retention_periods"
+"""The topic published when the stored retention periods change. It is also for the duties."""
 
 
 def execution_topic(execution_id: str) -> str:

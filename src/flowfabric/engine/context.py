@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.retention import RetentionPeriods
     from flowfabric.core.work import Envelope
     from flowfabric.engine.cache import RecordCache
     from flowfabric.engine.claims.planner import ClaimPlanner
@@ -47,6 +48,7 @@ class Context(OutboxContext, EntryPoint, Protocol):
     tallies: Tallies
     observer: Observer | None
     durability: Durability | None
+    own_retention: RetentionPeriods | None
 
     async def execute_direct(self, command: Command[R], envelope: Envelope) -> R:
         """Execute one command, bypassing the layers."""

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from flowfabric.contracts.base import Command
+    from flowfabric.contracts.retention import RetentionPeriods
     from flowfabric.engine.layers import Layer
     from flowfabric.engine.observer import Observer
     from flowfabric.stores.base import Commit, Durability, Store
@@ -132,6 +133,8 @@ class Engine(Subscribing, BaseEngine):
         self.claim_replies = ClaimReplies()
         self.turns = Turns(store, self.notifier, self.planner)
         self.durability: Durability | None = None
+        self.own_retention: RetentionPeriods | None = None
+        """The retention that this process is set to, while it runs the duties that remove by it."""
         self.replaced = asyncio.Event()
         """An event that is set when the engine detects that its store has been replaced or upgraded.
 

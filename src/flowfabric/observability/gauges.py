@@ -27,6 +27,7 @@ from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.duties.entries import entries_of
 from flowfabric.engine.operations.failing import count_left_markers
 from flowfabric.engine.operations.lists import load_all, members
+from flowfabric.engine.duties.periods import current_duties
 from flowfabric.engine.operations.retention_sweeps import SWEEPS
 from flowfabric.engine.operations.route_blockers import can_run
 from flowfabric.observability.metrics import Definition, Names
@@ -192,7 +193,7 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     samples += await _unserved(engine.store, counts.queues, members(live), lanes)
     samples.append(Sample("ff_workers", {"state": "live"}, len(live)))
     samples.append(Sample("ff_workers", {"state": "silent"}, len(silent)))
-    samples += (lags := await _lags(engine.store, duties, now))
+    samples += (lags := await _lags(engine.store, await current_duties(engine.store, duties), now))
     if overdue := [lag.value for lag in lags if lag.labels["scanner"] in SWEEPS]:
         samples.append(Sample("ff_retention_overdue_seconds", {}, max(overdue)))
     last, trimmed = await engine.store.last_event(), await engine.store.trimmed_events()

@@ -18,7 +18,12 @@ from flowfabric.contracts.keyring import (
 from flowfabric.contracts.questions import AnswerQuestionArgs, ListQuestionsArgs
 from flowfabric.contracts.quotas import CreateQuotaPolicyArgs, DeclareQuotaPolicyArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
-from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.contracts.retention import (
+    ReadRetentionArgs,
+    SetRetentionArgs,
+    TrimRetentionArgs,
+    UnsetRetentionArgs,
+)
 from flowfabric.contracts.schedules import CreateScheduleArgs, DeclareScheduleArgs
 from flowfabric.contracts.signals import SendSignalArgs
 from flowfabric.engine.layers import operation_name
@@ -42,10 +47,13 @@ A token with only the ``submit`` role may send them, but only to confirm that th
 STORE_WIDE: Final = frozenset(
     {
         ListWaitpointHmacKidsArgs,
+        ReadRetentionArgs,
         RotateWaitpointHmacSecretAllArgs,
         RotateWaitpointHmacSecretArgs,
         SeedWaitpointHmacSecretArgs,
+        SetRetentionArgs,
         TrimRetentionArgs,
+        UnsetRetentionArgs,
     }
 )
 """Commands that affect all namespaces. A token bound to one namespace may never send them."""
@@ -266,10 +274,13 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
     frozenset({Role.ADMIN}): (
         "delete_execution",
         "delete_flow",
+        "read_retention",
         "rotate_waitpoint_hmac_secret",
         "rotate_waitpoint_hmac_secret_all",
         "seed_waitpoint_hmac_secret",
+        "set_retention",
         "trim_retention",
+        "unset_retention",
     ),
 }
 

@@ -15,6 +15,7 @@ from flowfabric.core.records import (
     JournalRecord,
     Notes,
     Reply,
+    StoredPeriods,
     WorkerRegistration,
     key_for,
 )
@@ -22,6 +23,7 @@ from flowfabric.core.topics import (
     DUTY_RANKS,
     EVENTS,
     REGISTRY,
+    RETENTION_PERIODS,
     children_topic,
     ended_topic,
     execution_topic,
@@ -64,6 +66,8 @@ def topics_of_commit(commit: Commit) -> set[str]:
             topics |= {execution_topic(execution_id), ended_topic(execution_id)}
         elif (record is None or type(record) is WorkerRegistration) and _changes_registry(change, commit):
             topics |= {REGISTRY, DUTY_RANKS}
+        elif type(record) is StoredPeriods:
+            topics.add(RETENTION_PERIODS)
     for frame in commit.appends:
         topics.add(execution_topic(frame.stream.partition("/")[0]))
     return topics

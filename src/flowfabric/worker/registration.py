@@ -121,8 +121,15 @@ class Registration:
                 self._renewals.forget(kind := self._replaced.pop())
                 self._publisher.prepare(kind)
         notifier = self._engine.notifier
-        if (runs_duties := bool(notifier.subscribers(DUTY_RANKS))) != self._worker.runs_duties:
-            self.change(replace(self._worker, runs_duties=runs_duties))
+        current = replace(
+            self._worker,
+            runs_duties=bool(notifier.subscribers(DUTY_RANKS)),
+            # The engine of a server's client removes nothing.
+            own_retention=getattr(self._engine, "own_retention", None),
+            reads_stored_retention=True,
+        )
+        if current != self._worker:
+            self.change(current)
         worker = self._worker
         self._changed.clear()
         await self._renewals.send(self._period_s)

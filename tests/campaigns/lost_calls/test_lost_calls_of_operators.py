@@ -15,6 +15,7 @@ from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.logs import AppendLogsArgs, NewLogRecord
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
+from flowfabric.contracts.retention import SetRetentionArgs, UnsetRetentionArgs
 from flowfabric.contracts.schedules import (
     ChangeScheduleArgs,
     DescribeScheduleArgs,
@@ -147,6 +148,15 @@ async def forgetting_a_flow(caller):
     await caller.pass_time(DAY_MS)
 
 
+async def periods_that_are_stored_and_unset(caller):
+    await completed(caller, await started(caller))
+    await caller.ask(SetRetentionArgs(retention_ms=2 * DAY_MS, failed_retention_ms="off"))
+    await caller.pass_time(DAY_MS)
+    await caller.ask(SetRetentionArgs(failed_retention_ms=DAY_MS))
+    await caller.ask(UnsetRetentionArgs())
+    await caller.pass_time(1)
+
+
 async def a_bulk_replay(caller):
     await failed(caller, await started(caller), "permanent")
     await caller.ask(
@@ -242,6 +252,7 @@ SCENARIOS = [
     a_worker_that_is_marked_dead,
     forgetting_an_execution_with_a_past,
     forgetting_what_had_a_date_of_its_own,
+    periods_that_are_stored_and_unset,
     a_schedule_whose_times_queue,
     forgetting_a_flow,
 ]

@@ -94,6 +94,13 @@ async def test_a_key_holds_for_a_day_and_for_the_ordinary_period(ff, sim, days, 
         await submit(ff, 2)
 
 
+async def test_a_submission_deletes_no_flow_whose_key_a_longer_stored_period_holds(ff, sim, expired):
+    await ff.set_retention(timedelta(days=7), failed_retention=timedelta(days=30))
+    assert (await submit(ff, 1)).duplicate
+    await sim.advance(timedelta(days=6))
+    assert not (await submit(ff, 2)).duplicate
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("use", ["replay", "fork"])
 async def test_a_flow_that_is_used_again_has_its_key_until_a_period_after_that(ff, sim, expired, use):

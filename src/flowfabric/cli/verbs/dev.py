@@ -167,8 +167,8 @@ async def _serve(
 
     async with Engine(store_for(url)) as engine:
         await seed_signing_key(engine)
-        # The server deletes no old executions. That is left to the worker, which has the app's retention
-        # settings.
+        # Unless periods are stored, the server leaves old executions to the worker, which has the app's
+        # retention settings.
         duty_loop = DutyRunner(engine, duties(retention_ms=None))
         server = make_server(engine, settings, duty_loop)
         stop_on_signals(server.stop)

@@ -1,4 +1,4 @@
-"""The store maintenance subcommands: ``audit``, ``retention``, ``migrate`` and ``backup``."""
+"""The store maintenance subcommands: ``audit``, ``migrate`` and ``backup``."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from flowfabric.app import failed_retention_ms_of, retention_ms_of
 from flowfabric.audit import AuditReport, audit
-from flowfabric.cli.exits import OK, REFUSED, UsageError, invalid_as_usage
+from flowfabric.cli.exits import OK, REFUSED, invalid_as_usage
 from flowfabric.cli.output import (
     end_progress,
     field_lines,
@@ -19,8 +18,7 @@ from flowfabric.cli.output import (
     print_result,
     table,
 )
-from flowfabric.cli.session import execute, note_new_store, open_engine
-from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.cli.session import note_new_store, open_engine
 from flowfabric.errors import StoreUnusable
 from flowfabric.stores.urls import (
     apply_migrations,
@@ -67,32 +65,6 @@ async def run_audit(arguments: Namespace) -> int:
     note = "" if report.complete else "there are more violations than are shown"
     print_result(arguments, report, *lines, note=note)
     return REFUSED if report.violations else OK
-
-
-async def trim(arguments: Namespace) -> int:
-    """Run ``flowfabric retention``."""
-    kept_ms = failed_ms = arguments.older_than
-    if kept_ms is None:
-        kept_ms, failed_ms = configured_retention_ms()
-    if kept_ms is None:
-        raise UsageError("FF_RETENTION is off. Pass --older-than to delete runs anyway.")
-    command = TrimRetentionArgs(retention_ms=kept_ms, failed_retention_ms=failed_ms, limit=arguments.limit)
-    trimmed = await execute(arguments, command, everywhere=True)
-    lines = field_lines([("runs", trimmed.executions), ("flows", trimmed.flows), ("events", trimmed.events)])
-    note = "There may be more to delete; run this command again." if trimmed.more else ""
-    return print_result(arguments, trimmed, *lines, note=note)
-
-
-def configured_retention_ms() -> tuple[int | None, int]:
-    """Return the retention periods of finished and of failed executions, from the environment.
-
-    Raises:
-        UsageError: a variable has an invalid value.
-    """
-    try:
-        return retention_ms_of(None), failed_retention_ms_of()
-    except ValueError as error:
-        raise UsageError(f"FF_RETENTION or FF_FAILED_RETENTION: {error}.") from error
 
 
 def migrate(arguments: Namespace) -> int:

@@ -18,7 +18,7 @@ from flowfabric.cli.output import print_json, print_note, print_result
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
-from flowfabric.cli.verbs.maintenance import configured_retention_ms
+from flowfabric.cli.verbs.retention import configured_retention_ms
 from flowfabric.cli.verbs.worker import shown_store
 from flowfabric.client.connect import seed_signing_key
 from flowfabric.engine.duties import DutyRunner

@@ -1,4 +1,4 @@
-"""Retention holds: the stored reasons for which executions and flows are kept."""
+"""Retention: the stored reasons for which executions and flows are kept, and the stored periods."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from typing import Final
 
 import msgspec
 
+from flowfabric.contracts.retention import RetentionPeriods
 from flowfabric.contracts.states import TerminalOutcome
+from flowfabric.core.records.base import Record, spread_identity
 
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 """The outcomes to which the retention period for failures applies."""
@@ -29,3 +31,19 @@ class RetentionHold(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     since: int
     recheck_at: int | None = None
     """The time of an earlier examination, if the hold rests on other executions, which may change."""
+
+
+STORED_PERIODS_ID: Final = spread_identity("retention")
+
+
+class StoredPeriods(Record):
+    """The retention periods that replace every process's settings. A store has at most one such record."""
+
+    KIND = "retention_periods"
+
+    periods: RetentionPeriods | None = None
+    """None once they are unset. The record stays, so that a repeated request is still recognised."""
+
+    @property
+    def identity(self) -> str:
+        return STORED_PERIODS_ID

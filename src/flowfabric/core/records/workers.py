@@ -5,6 +5,7 @@ from __future__ import annotations
 from flowfabric.contracts.partitions import (
     partition_index,
 )
+from flowfabric.contracts.retention import RetentionPeriods
 from flowfabric.core.records.base import Record
 
 
@@ -36,6 +37,10 @@ class WorkerRegistration(Record):
     journal_formats: tuple[int, ...] = ()
     """The journal formats that the worker reads, sorted. Empty if it states none."""
     runs_duties: bool = False
+    own_retention: RetentionPeriods | None = None
+    """The retention that the worker's process is set to, if it removes runs."""
+    reads_stored_retention: bool = False
+    """False if the worker, or the server through which it writes this record, is of an earlier release."""
 
     @property
     def identity(self) -> str:

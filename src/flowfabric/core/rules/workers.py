@@ -94,6 +94,8 @@ def register_worker(work: Work, args: RegisterWorkerArgs) -> RegisterWorkerResul
         pid=args.pid,
         draining=args.draining,
         runs_duties=args.runs_duties,
+        own_retention=args.own_retention,
+        reads_stored_retention=args.reads_stored_retention,
     )
     work.add(worker)
     outcome = WorkerRegistered if existing is None else WorkerRefreshed

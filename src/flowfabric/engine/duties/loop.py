@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.engine.duties.entries import entries_of
+from flowfabric.engine.duties.periods import PeriodWatch
 from flowfabric.engine.duties.ranks import Rank
 from flowfabric.engine.duties.sweeps import process_entries, sweep_chore, sweep_index
-from flowfabric.engine.duties.table import DUTIES, Duty
+from flowfabric.engine.duties.table import DUTIES, Duty, under_periods
 from flowfabric.engine.duties.timers import OwnTimers
 from flowfabric.engine.duties.watch import Watch
 from flowfabric.engine.notifications.topics import due_topic
@@ -68,6 +69,7 @@ class DutyRunner:
         """The number of sweeps that each duty has finished."""
         self._swept_at: dict[str, float] = {}
         self.rank = Rank(engine)
+        self._periods = PeriodWatch(engine, self.duties)
         self._watches = {duty.name: Watch(engine, duty, self.rank) for duty in self.duties}
         self._reads = engine.store
         """The store, or once started, a view of it in which duties that wake together share a round trip."""
@@ -78,12 +80,17 @@ class DutyRunner:
             self._swept_at = dict.fromkeys(self.cycles, time.monotonic())
             self._reads = scan_view(self._engine.store)
             self._tasks = [asyncio.create_task(self.rank.follow(self._reads), name="flowfabric rank")]
+            if self._periods.own is not None:
+                self._engine.own_retention = self._periods.own.periods
+                following = self._periods.follow(self._reads, is_suspended=lambda: bool(_suspensions))
+                self._tasks.append(asyncio.create_task(following, name="flowfabric periods"))
             self._tasks += [
                 asyncio.create_task(self._run(duty), name=f"flowfabric {duty.name}") for duty in self.duties
             ]
 
     async def stop(self) -> None:
         """Cancel the duties' tasks and wait for them to end."""
+        self._engine.own_retention = None
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -132,6 +139,10 @@ class DutyRunner:
         """Process the due entries unless they are left to others, and return the milliseconds to pause."""
         engine, began = self._engine, time.perf_counter()
         watch, entries, locked = self._watches[duty.name], Counter[str](), set[str]()
+        if (current := under_periods(duty, self._periods.stored)) is None:
+            watch.is_prompted, self._swept_at[duty.name] = False, time.monotonic()
+            return duty.interval_ms
+        watch.duty = duty = current
         if duty.whole is not None and duty.first is None:
             entries[duty.name], pause_ms = await duty.whole(engine), duty.interval_ms
         elif not (pause_ms := await watch.before_sweep_ms(self._reads)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -15,7 +15,7 @@ from flowfabric.contracts.executions import ExpireExecutionArgs, ExpireReason, P
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.suspensions import ExpireSuspensionArgs
 from flowfabric.core import commands, indexes
-from flowfabric.core.retention import RetentionPolicy
+from flowfabric.core.retention import KEEP_ALL, RetentionPolicy
 from flowfabric.core.rules.submissions import KEY_RESERVATION_GRACE_MS
 from flowfabric.engine.operations.log_retention import first_to_trim, trim_log
 from flowfabric.engine.operations.outbox import (
@@ -28,6 +28,7 @@ from flowfabric.engine.operations.outbox import (
     wake_all,
 )
 from flowfabric.engine.operations.reindex import backfill_indexes
+from flowfabric.engine.operations.retention_periods import PeriodSource
 from flowfabric.engine.operations.retention_sweeps import (
     PAGES,
     SWEEPS,
@@ -96,6 +97,8 @@ class Duty(msgspec.Struct, frozen=True):
 
     Their names are the timer names that ``indexes.timers_of`` returns.
     """
+    own_periods: RetentionPolicy | None = None
+    """For a retention duty, the process's own settings. Pass such a duty through ``under_periods``."""
 
     @property
     def parts(self) -> tuple[Duty, ...]:
@@ -210,7 +213,8 @@ def duties(
     Args:
         reclaim_grace_ms: the delay between a lease's expiry and the time at which other workers may reclaim
             the execution.
-        retention_ms: how long finished executions and flows are kept; None keeps them for ever.
+        retention_ms: how long finished executions and flows are kept; None keeps them for ever. Stored
+            periods replace this one and the next.
         failed_retention_ms: how long failed or expired executions and flows are kept; None means
             ``retention_ms``.
     """
@@ -223,8 +227,7 @@ def duties(
         Duty("attempt_timeout", due, 2_000, expire(expire_reason=ExpireReason.ATTEMPT_TIMEOUT)),
         Duty("execution_deadline", due, 5_000, expire(expire_reason=ExpireReason.EXECUTION_DEADLINE)),
     )
-    retention = () if retention_ms is None else retention_duties(retention_ms, failed_retention_ms)
-    return (_of_timers(timers), *_ALWAYS, *retention)
+    return (_of_timers(timers), *_ALWAYS, *retention_duties(retention_ms, failed_retention_ms))
 
 
 def _of_timers(timers: tuple[Duty, ...]) -> Duty:
@@ -253,9 +256,28 @@ def with_intervals(all_duties: Iterable[Duty], intervals: Mapping[str, int | Non
     return tuple(chosen)
 
 
-def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
+def retention_duties(retention_ms: int | None, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
     """Return the duties that delete executions, flows and events past their retention, oldest first."""
-    policy = RetentionPolicy(retention_ms, failed_retention_ms)
+    own = RetentionPolicy.of_settings(retention_ms, failed_retention_ms)
+    return tuple(_retention_duties(own, own).values())
+
+
+def under_periods(duty: Duty, stored: RetentionPolicy | None) -> Duty | None:
+    """Return a duty as it runs while these periods are stored, or None if retention is then off."""
+    if duty.own_periods is None:
+        return duty
+    if (stored or duty.own_periods) == KEEP_ALL:
+        return None
+    if stored is None:
+        return duty
+    current = _retention_duties(duty.own_periods, stored)[duty.name]
+    return replace(current, interval_ms=duty.interval_ms, is_hastened=duty.is_hastened)
+
+
+@lru_cache(maxsize=8)
+def _retention_duties(own: RetentionPolicy, policy: RetentionPolicy) -> Mapping[str, Duty]:
+    """Return the retention duties by name, scheduled by ``policy``. Each removal reads the periods again."""
+    source, retention_ms = PeriodSource(own), policy.retention_ms
 
     def sweeping(name: str, index: str, **fields: Any) -> Duty:
         command = partial(trim_command, index, policy)
@@ -266,27 +288,28 @@ def retention_duties(retention_ms: int, failed_retention_ms: int | None = None) 
             command,
             gather_ms=CHORE_MS,
             page=PAGES[index],
-            execute=execute_trims,
+            execute=partial(execute_trims, source=source),
             **fields,
         )
 
-    return (
+    all_duties = (
         *(
             sweeping(name, index, scope=period, grace_ms=policy.length_ms(period))
             for name, (index, period) in SWEEPS.items()
         ),
         sweeping("retention_rechecks", indexes.RETENTION_RECHECK),
-        Duty("retention_backfill", "", 3_600_000, whole=partial(replace_earlier_dates, policy=policy)),
+        Duty("retention_backfill", "", 3_600_000, whole=partial(replace_earlier_dates, source=source)),
         Duty(
             "event_log_trimmer",
             "",
             60_000,
             grace_ms=retention_ms,
             gather_ms=LOG_CHORE_MS,
-            whole=partial(trim_log, retention_ms=retention_ms),
+            whole=partial(trim_log, retention_ms=retention_ms, source=source),
             first=partial(first_to_trim, retention_ms=retention_ms),
         ),
     )
+    return {duty.name: replace(duty, own_periods=own) for duty in all_duties}
 
 
 DUTIES: Final = duties()

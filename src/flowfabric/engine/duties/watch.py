@@ -37,6 +37,7 @@ class Watch:
     """One process's observation of one duty.
 
     Attributes:
+        duty: the duty, which is replaced when stored retention periods change it.
         upto: the latest time in the duty's index that was due at the last read.
         is_prompted: whether this process has asked for a sweep, as when it leaves messages in the outbox.
             The leader does not learn of that.
@@ -45,7 +46,7 @@ class Watch:
 
     def __init__(self, engine: Engine, duty: Duty, rank: Rank) -> None:
         self._engine = engine
-        self._duty = duty
+        self.duty = duty
         self._rank = rank
         self.upto = 0
         self.is_prompted = False
@@ -57,7 +58,7 @@ class Watch:
 
     async def before_sweep_ms(self, store: Store) -> int:
         """Return the time until the next look at the duty, or 0 if this process should sweep now."""
-        duty, first = self._duty, await self._read_first(store)
+        duty, first = self.duty, await self._read_first(store)
         if first is None or first[0] > self.upto:
             self.is_prompted = False
             return self._pause_ms(first)
@@ -85,14 +86,14 @@ class Watch:
 
     async def after_sweep_ms(self, took_ms: int) -> int:
         """Return the time until the next look. Entries that the sweep could not remove do not shorten it."""
-        duty, self.is_prompted = self._duty, False
+        duty, self.is_prompted = self.duty, False
         least_ms = max(1, min(duty.gather_ms - took_ms, duty.interval_ms))
         if self._has_backlog or time.monotonic() >= self.stop_at:  # The sweep has left entries to others.
             return least_ms
         return max(least_ms, self._pause_ms(await self._read_first(self._engine.store, (self.upto, LAST))))
 
     async def _read_first(self, store: Store, after: Row | None = None) -> Row | None:
-        duty = self._duty
+        duty = self.duty
         if duty.first is not None:
             rows = await duty.first(self._engine.store)
         else:
@@ -103,13 +104,13 @@ class Watch:
         return rows[0]
 
     async def _has_due(self, count: int) -> bool:
-        duty = self._duty
+        duty = self.duty
         rows = await self._engine.store.read_index(duty.index, duty.scope, upto=self.upto, limit=count)
         return len(rows) == count
 
     def _role(self, first: Row | None) -> int:
         """Return the role of this process. It looks after its own new entries, which others may not know."""
-        duty, role = self._duty, self._rank.role
+        duty, role = self.duty, self._rank.role
         if role != LEADER and first is not None:
             own = [
                 at for index, at in self._engine.notifier.own_due if at >= first[0] and index == duty.index
@@ -125,11 +126,11 @@ class Watch:
     def _delay_ms(self, role: int) -> int:
         """Return how long a due entry is left to the processes with a higher role."""
         if role == STANDBY:
-            return self._duty.gather_ms + delay_ms(LAST_TURN)
+            return self.duty.gather_ms + delay_ms(LAST_TURN)
         return delay_ms(role) if role == LEADER or self._rank.positions else self._unranked_delay_ms
 
     def _pause_ms(self, first: Row | None) -> int:
-        role, pause_ms = self._role(first), self._duty.interval_ms
+        role, pause_ms = self._role(first), self.duty.interval_ms
         if first is not None:
             pause_ms = max(1, min(pause_ms, first[0] + self._delay_ms(role) - self.upto))
         return self._rank.until_tick_ms(pause_ms) if role == STANDBY else pause_ms

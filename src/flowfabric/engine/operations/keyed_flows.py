@@ -19,6 +19,7 @@ from flowfabric.engine.ids import new_execution_id, new_flow_id
 from flowfabric.engine.operations.lists import load_records
 from flowfabric.engine.operations.registry import decide_one, operation, unwrap
 from flowfabric.engine.operations.retention import members_hold, remove_flow_with_members
+from flowfabric.engine.operations.retention_periods import stored_policy
 
 if TYPE_CHECKING:
     from flowfabric.core.work import Envelope
@@ -65,7 +66,7 @@ async def _replaceable(engine: Context, args: SubmitFlowArgs) -> tuple[Flow, Rem
         return None
     if flow.key_expired_under is None or flow.is_deleted or flow.namespace != args.namespace:
         return None
-    policy = RetentionPolicy(*flow.key_expired_under)
+    policy = await stored_policy(engine.store) or RetentionPolicy(*flow.key_expired_under)
     removal = RemoveFlowArgs(flow_identity=identity, is_replaced=True, **policy._asdict())
     if flow.removing_since is not None:
         return flow, removal

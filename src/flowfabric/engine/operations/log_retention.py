@@ -16,6 +16,7 @@ from flowfabric.engine.operations.registry import execute_all
 
 if TYPE_CHECKING:
     from flowfabric.engine.context import Context
+    from flowfabric.engine.operations.retention_periods import PeriodSource
     from flowfabric.stores.base import Store
 
 
@@ -25,9 +26,12 @@ FIRST_EVENTS: Final = 8
 EVENTS_PER_PAGE: Final = 500
 
 
-async def trim_log(engine: Context, retention_ms: int) -> int:
-    """Delete the events that are older than the retention period, and return how many there were."""
-    store, count, untrimmed, limit = engine.store, 0, 0, FIRST_EVENTS
+async def trim_log(engine: Context, retention_ms: int, source: PeriodSource | None = None) -> int:
+    """Delete the events that are older than the retention period, and return how many there were.
+
+    It stops before its next step once ``source`` has a longer period.
+    """
+    store, count, deleted, untrimmed, limit = engine.store, 0, 0, 0, FIRST_EVENTS
     horizon, upto = await store.now() - retention_ms, await store.trimmed_events()
     while True:
         page = await _readable_events(store, upto, limit=min(limit, EVENTS_PER_STEP - untrimmed))
@@ -39,14 +43,16 @@ async def trim_log(engine: Context, retention_ms: int) -> int:
         if untrimmed and (is_last or untrimmed == EVENTS_PER_STEP):
             # Yield explicitly, because calls to an embedded store never yield to the event loop.
             await asyncio.sleep(0)
+            if await _is_lengthened(store, retention_ms, source):
+                return deleted
             await store.trim_events(upto, sparing=UNTRIMMED_FAMILIES)
-            untrimmed = 0
+            deleted, untrimmed = count, 0
         if is_last:
-            return count + await trim_operator_log(engine, retention_ms)
+            return count + await trim_operator_log(engine, retention_ms, source)
         limit = min(16 * limit, EVENTS_PER_STEP)
 
 
-async def trim_operator_log(engine: Context, retention_ms: int) -> int:
+async def trim_operator_log(engine: Context, retention_ms: int, source: PeriodSource | None) -> int:
     """Delete the operator log entries that have expired. This log is kept for longer than other events.
 
     A new log entry records how far the log was trimmed. That entry is committed before the deletion, so that
@@ -61,7 +67,7 @@ async def trim_operator_log(engine: Context, retention_ms: int) -> int:
     trimmed = await store.trimmed_events()
     page = await _readable_events(store, 0, UNTRIMMED_FAMILIES)
     old = [stored for stored in page if stored.event.at_ms <= now - kept_ms and stored.sequence <= trimmed]
-    if not old:
+    if not old or await _is_lengthened(store, kept_ms, source):
         return 0
     upto = old[-1].sequence
     entry = LogActArgs(act="log_trimmed", namespace="", told={"entries": len(old), "upto": upto})
@@ -78,6 +84,10 @@ async def first_to_trim(store: Store, retention_ms: int) -> list[tuple[int, str]
     longer_ms = max(0, OPERATOR_LOG_RETENTION_MS - retention_ms) + DAY_MS
     spared = await _readable_events(store, 0, UNTRIMMED_FAMILIES, limit=1)
     return [(stored.event.at_ms + longer_ms, str(stored.sequence)) for stored in spared]
+
+
+async def _is_lengthened(store: Store, retention_ms: int, source: PeriodSource | None) -> bool:
+    return source is not None and (await source.read(store)).retention_ms > retention_ms
 
 
 async def _readable_events(

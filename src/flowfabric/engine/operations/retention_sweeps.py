@@ -5,7 +5,10 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from flowfabric import errors
+from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.retention import RetentionTrimmed, TrimRetentionArgs
 from flowfabric.core.commands import LogActArgs, RetentionSettled, TrimExecutionArgs, TrimFlowArgs
 from flowfabric.core.earlier_retention import FLOW_SCOPE, OWN_DATE_SCOPE
@@ -17,6 +20,7 @@ from flowfabric.engine.operations.lists import LAST, Row, index_pages, members
 from flowfabric.engine.operations.log_retention import trim_log
 from flowfabric.engine.operations.registry import execute_all, operation
 from flowfabric.engine.operations.retention import trim_executions
+from flowfabric.engine.operations.retention_periods import PeriodSource
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,11 +60,14 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
             "Retention covers all namespaces, so it must be run by a caller that is not restricted "
             "to one namespace."
         )
+    names_no_period = policy_of(args) == (RETENTION_MS, None)
+    source = PeriodSource(policy_of(args), prefers_stored=args.prefers_stored or names_no_period)
+    policy = await source.read(engine.store)
     # Write the operator log entry first, because deletion takes many commits and could be interrupted by a
     # crash.
-    logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": args.retention_ms})
+    logged = LogActArgs(act="retention_trimmed", namespace="", told={"retention_ms": policy.retention_ms})
     await execute_all(engine, [logged], envelope.actor)
-    policy, now = policy_of(args), await engine.store.now()
+    now = await engine.store.now()
     due = [
         _Range(index, period, upto=cutoff)
         for index, period in SWEEPS.values()
@@ -74,21 +81,21 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
                 index, scope, after=after, upto=upto, limit=min(left, PAGES[index])
             )
         ):
-            settled, after = await _examine(engine, index, page, policy), page[-1]
+            settled, after = await _examine(engine, index, page, source), page[-1]
             executions += sum(one.executions for one in settled)
             flows += sum(one.flows for one in settled)
             # Every pass reads all rechecks, so counting those that stay would hide the rest for ever.
             left -= sum(one.action != KEPT for one in settled) if index == RETENTION_RECHECK else len(page)
-    events = await trim_log(engine, args.retention_ms)
+    events = await trim_log(engine, policy.retention_ms, source)
     return RetentionTrimmed(executions=executions, flows=flows, events=events, more=not left)
 
 
-async def replace_earlier_dates(engine: Context, policy: RetentionPolicy) -> int:
+async def replace_earlier_dates(engine: Context, source: PeriodSource) -> int:
     """Examine the records that formats 1 to 4 have scheduled by date, and return how many there were."""
     count = 0
     for index, scope, after, _ in _earlier_dates(await engine.store.now()):
         async for page in index_pages(engine.store, index, scope, PAGES[index], after=after):
-            count += len(await _examine(engine, index, page, policy))
+            count += len(await _examine(engine, index, page, source))
     return count
 
 
@@ -107,18 +114,21 @@ def trim_command(index: str, policy: RetentionPolicy, member: str) -> TrimExecut
     return TrimExecutionArgs(execution_id=identity, **policy._asdict())
 
 
-async def execute_trims(engine: Context, trims: Sequence[Any]) -> list[Any]:
-    """Execute the commands of one page, and return the outcome or exception of each."""
+async def execute_trims(engine: Context, trims: Sequence[Any], source: PeriodSource) -> list[Any]:
+    """Execute one page's commands with the periods that apply now, and return each outcome or exception."""
+    periods = (await source.read(engine.store))._asdict()
+    trims = [replace(trim, **periods) for trim in trims]
     if all(isinstance(trim, TrimExecutionArgs) for trim in trims):
         return await trim_executions(engine, trims)
     return await engine.execute_unrestricted(trims)
 
 
 async def _examine(
-    engine: Context, index: str, page: list[Row], policy: RetentionPolicy
+    engine: Context, index: str, page: list[Row], source: PeriodSource
 ) -> list[RetentionSettled]:
     """Apply retention to the records of some index rows. Errors are logged, and left out of the result."""
-    results = await execute_trims(engine, [trim_command(index, policy, member) for member in members(page)])
+    trims = [trim_command(index, source.given, member) for member in members(page)]
+    results = await execute_trims(engine, trims, source)
     for member, result in zip(members(page), results, strict=True):
         if isinstance(result, Exception):
             engine.fault_log.warn(log, f"retention: {member}", result)

@@ -20,7 +20,8 @@ from flowfabric.server.problems import refused
 from flowfabric.server.request import GRANT, NO_STORE, PERMIT
 from flowfabric.server.telemetry import TEMPLATE
 from flowfabric.server.ui.assets import serve_asset
-from flowfabric.server.ui.request import PageRequest
+from flowfabric.server.ui.request import MISSING, PageRequest
+from flowfabric.server.ui.retention import retention_sentence
 from flowfabric.server.ui.routing import ROUTES, describe_error, route
 from flowfabric.server.ui.sessions import (
     SESSION_COOKIE,
@@ -66,6 +67,8 @@ class WebPage:
                 response = await _admit(request)
             except Exception as error:  # noqa: BLE001 - logged and shown as an error page
                 status, problem = describe_error(request, error)
+                if problem == MISSING:
+                    problem = f"{problem} {await retention_sentence(request)}".strip()
                 response = request.render("error", status, status=status, problem=problem)
             response.headers.update({"Content-Security-Policy": CONTENT_SECURITY_POLICY, **NO_STORE})
             return response

@@ -18,6 +18,7 @@ from flowfabric.server.ui.formats import STATES, total
 from flowfabric.server.ui.held_back import shown_states
 from flowfabric.server.ui.lanes import WORKERS
 from flowfabric.server.ui.request import LANES_MAX, PageRequest
+from flowfabric.server.ui.retention import retention_sentence
 from flowfabric.server.ui.routing import Context, page, route
 from flowfabric.server.ui.tags import required_tags
 
@@ -101,6 +102,7 @@ async def executions(request: PageRequest) -> Context:
     figures = await (_progress(request, listing) if conditions.contains else _counts(request, listing, state))
     listed = await request.read(listing)
     kinds = {kind for worker in (await request.read(WORKERS)).workers for kind in worker.kinds}
+    explains_retention = not listed.executions and (not filters or "until" in filters)
     return {
         "filters": filters,
         "state": state,
@@ -108,6 +110,7 @@ async def executions(request: PageRequest) -> Context:
         "shown": await shown_states(request, listed.executions),
         "kinds": sorted(kinds | {row.execution_kind for row in listed.executions}),
         "lanes": (await request.read(ListLanesArgs(limit=LANES_MAX))).lanes,
+        "retention": await retention_sentence(request) if explains_retention else "",
         **figures,
     }
 

@@ -33,6 +33,7 @@ from flowfabric.testing.conformance.protocol import ProtocolConformance  # noqa:
 from flowfabric.testing.conformance.quota_keys import QuotaKeyConformance  # noqa: E402
 from flowfabric.testing.conformance.quotas import AdmissionConformance  # noqa: E402
 from flowfabric.testing.conformance.retention import RetentionConformance  # noqa: E402
+from flowfabric.testing.conformance.retention_periods import StoredPeriodsConformance  # noqa: E402
 from flowfabric.testing.conformance.route_blockers import RouteBlockerConformance  # noqa: E402
 from flowfabric.testing.conformance.scenarios import ScenarioConformance  # noqa: E402
 from flowfabric.testing.conformance.schedules import ScheduleConformance  # noqa: E402
@@ -64,6 +65,7 @@ __all__ = [
     "ScheduleConformance",
     "StoppingConformance",
     "StoreConformance",
+    "StoredPeriodsConformance",
     "WaiterConformance",
     "WorkerConformance",
 ]
@@ -80,6 +82,7 @@ class StoreConformance(
     QuotaKeyConformance,
     StoppingConformance,
     RetentionConformance,
+    StoredPeriodsConformance,
     RouteBlockerConformance,
     FailingConformance,
     HeldBackConformance,

@@ -9,6 +9,7 @@ from flowfabric.core import indexes
 from flowfabric.core.records import Execution, key_for
 from flowfabric.engine.duties.entries import entries_of
 from flowfabric.engine.duties.loop import sweep
+from flowfabric.engine.duties.periods import current_duties
 from flowfabric.engine.operations.lists import load_records
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class Timers:
         """
         upcoming: dict[str, int] = {}
         read, has_changed = self._engine.store.read_index, False
-        for duty in self._duties:
+        for duty in await current_duties(self._engine.store, self._duties):
             if duty.whole is not None:
                 # A simulation loses no commits, so a repair would only cost time or hide a bug.
                 if self._fired_at != now_ms and not duty.is_recheck:

@@ -10,7 +10,12 @@ from flowfabric import errors
 from flowfabric.contracts.executions import CompleteExecutionArgs, CreateExecutionArgs
 from flowfabric.contracts.flows import CreateFlowArgs
 from flowfabric.contracts.limits import RETENTION_MS
-from flowfabric.contracts.retention import TrimRetentionArgs
+from flowfabric.contracts.retention import (
+    ReadRetentionArgs,
+    SetRetentionArgs,
+    TrimRetentionArgs,
+    UnsetRetentionArgs,
+)
 from flowfabric.core.commands import (
     LogActArgs,
     RemoveExecutionArgs,
@@ -29,13 +34,36 @@ KEYS_MAX: Final = 3
 @generator(TrimRetentionArgs, unbounded=True)
 def trim_retention(draw: Draw) -> TrimRetentionArgs:
     """Run one retention pass over all namespaces, as the engine does."""
-    return TrimRetentionArgs(retention_ms=_retention_ms(draw), limit=draw.pick((1, 100)))
+    return TrimRetentionArgs(
+        retention_ms=_retention_ms(draw), limit=draw.pick((1, 100)), prefers_stored=draw.chance(0.3)
+    )
 
 
 @generator(TrimRetentionArgs, provokes=errors.Unauthorized)
 def trim_retention_of_one_namespace(draw: Draw) -> TrimRetentionArgs:
     """Request a retention pass as a caller restricted to one namespace, which is not permitted."""
     return TrimRetentionArgs(limit=draw.pick((1, 100)))
+
+
+@generator(SetRetentionArgs, unbounded=True)
+def set_retention(draw: Draw) -> SetRetentionArgs:
+    """Store one period or both. One alone is refused while none is stored."""
+    return SetRetentionArgs(
+        retention_ms=draw.pick((0, RETENTION_MS, "off")),
+        failed_retention_ms=draw.pick((0, RETENTION_MS, "off", None)),
+    )
+
+
+@generator(UnsetRetentionArgs, unbounded=True)
+def unset_retention(draw: Draw) -> UnsetRetentionArgs:
+    """Remove the stored periods, whether or not there are any."""
+    return UnsetRetentionArgs()
+
+
+@generator(ReadRetentionArgs, unbounded=True)
+def read_retention(draw: Draw) -> ReadRetentionArgs:
+    """Read the stored periods and the workers' settings."""
+    return ReadRetentionArgs()
 
 
 @generator(LogActArgs, unbounded=True)

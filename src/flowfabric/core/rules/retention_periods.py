@@ -1,0 +1,79 @@
+"""The retention periods in the store, which replace every process's own settings.
+
+Invariants:
+
+- Either both periods are stored, or neither.
+- Changing them removes nothing, and writes no other record: a hold names its period, but not its length.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flowfabric import errors
+from flowfabric.contracts.retention import (
+    RetentionChanged,
+    RetentionPeriods,
+    SetRetentionArgs,
+    UnsetRetentionArgs,
+)
+from flowfabric.core.records import STORED_PERIODS_ID, Key, StoredPeriods, key_for
+from flowfabric.core.registry import rule
+from flowfabric.core.retention import shown_periods
+from flowfabric.core.rules.shared.operator_log import log_action
+
+if TYPE_CHECKING:
+    from flowfabric.core.work import Work
+
+
+def _subject(args: object) -> Key:
+    return key_for(StoredPeriods, STORED_PERIODS_ID)
+
+
+@rule(SetRetentionArgs, subject=_subject, idempotent=False)
+def set_retention(work: Work, args: SetRetentionArgs) -> RetentionChanged:
+    """Store one period or both.
+
+    Raises:
+        InvalidInput: no periods are stored, and the command lacks one.
+    """
+    record = work.read(StoredPeriods, STORED_PERIODS_ID)
+    old = None if record is None else record.periods
+    new = periods_after(args, old)
+    if record is None:
+        work.add(StoredPeriods(periods=new))
+    else:
+        work.edit(record).periods = new
+    shown_old = None if old is None else shown_periods(old)
+    log_action(work, "retention_set", namespace="", old=shown_old, new=shown_periods(new), reason=args.reason)
+    return RetentionChanged(previous=old, stored=new)
+
+
+@rule(UnsetRetentionArgs, subject=_subject, idempotent=False)
+def unset_retention(work: Work, args: UnsetRetentionArgs) -> RetentionChanged:
+    """Remove the stored periods, if there are any."""
+    record = work.read(StoredPeriods, STORED_PERIODS_ID)
+    if record is None or (old := record.periods) is None:
+        return RetentionChanged(previous=None, stored=None)
+    work.edit(record).periods = None
+    log_action(work, "retention_unset", namespace="", old=shown_periods(old), reason=args.reason)
+    return RetentionChanged(previous=old, stored=None)
+
+
+def periods_after(args: SetRetentionArgs, stored: RetentionPeriods | None) -> RetentionPeriods:
+    """Return the periods that a command would leave in the store.
+
+    Raises:
+        InvalidInput: no periods are stored, and the command lacks one.
+    """
+    ordinary, failed = args.retention_ms, args.failed_retention_ms
+    if stored is not None:
+        ordinary = stored.retention_ms if ordinary is None else ordinary
+        failed = stored.failed_retention_ms if failed is None else failed
+    if ordinary is None or failed is None:
+        raise errors.InvalidInput(
+            field="retention_ms" if ordinary is None else "failed_retention_ms",
+            rule="no periods are stored yet; set both, the ordinary one and that of failed runs",
+            rule_is="problem",
+        )
+    return RetentionPeriods(retention_ms=ordinary, failed_retention_ms=failed)

@@ -1,0 +1,128 @@
+"""``flowfabric retention`` stores, shows and unsets the periods, and its pass follows them."""
+
+import asyncio
+import io
+
+import pytest
+
+from flowfabric.contracts import RetentionPeriods
+from flowfabric.contracts.limits import DAY_MS
+from flowfabric.engine.engine import Engine
+from flowfabric.server.routes import commands
+from flowfabric.stores.urls import store_for
+from flowfabric.testing.conformance.workers import registering
+from tests.server.threaded import served_from_a_thread
+
+SET = ("retention", "--set", "30d", "--set-failed", "90d")
+STORED = {"retention_ms": 30 * DAY_MS, "failed_retention_ms": 90 * DAY_MS}
+
+
+@pytest.fixture
+def ended(shell):
+    run = shell.submit("greet", 1)
+    shell.out("cancel", run)
+    return run
+
+
+def stored(shell):
+    return shell.json("retention", "--show")["stored"]
+
+
+def register(shell, name, **fields):
+    async def send():
+        async with Engine(store_for(shell.url)) as engine:
+            await engine.execute(registering(name, ttl_ms=600_000, **fields))
+
+    asyncio.run(send())
+
+
+def test_the_periods_are_set_shown_logged_and_unset(shell, ended):
+    assert "No periods are stored" in shell.out("retention", "--show")
+    assert shell.json(*SET, "--because", "audit 7")["stored"] == STORED
+    assert "keep FF_RETENTION" in shell.err
+    assert shell.out("retention", "--set-failed", "off").split()[-1] == "off"
+    assert stored(shell) == STORED | {"failed_retention_ms": "off"}
+    assert "audit 7" in shell.out("log", "--everywhere")
+    shell.out("retention", "--unset", "--yes")
+    assert stored(shell) is None
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--set 30d",
+        "--set-failed 30d",
+        "--set 30d --set-failed 90d --unset",
+        "--set 0s --set-failed 0s --older-than 0s",
+        "--show --limit 5",
+        "--older-than 0s --because why",
+    ],
+)
+def test_an_incomplete_or_mixed_use_is_refused(shell, ended, words):
+    assert shell.run("retention", *words.split(), "--yes")[0] == 2
+    assert (stored(shell), shell.state(ended)) == (None, "cancelled")
+
+
+@pytest.mark.parametrize("words", ["--set 7d", "--set off --set-failed 7d", "--unset"])
+def test_shortening_asks_first(shell, ended, monkeypatch, words):
+    shell.out(*SET)
+    assert shell.run("retention", *words.split())[0] == 1
+    assert "--yes" in shell.err
+    monkeypatch.setattr("flowfabric.cli.confirmation.is_interactive", lambda: True)
+    for answer, code in ("n", 1), ("y", 0):
+        assert stored(shell) == STORED
+        monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+        assert shell.run("retention", *words.split())[0] == code
+    assert stored(shell) != STORED
+
+
+def test_the_first_periods_are_compared_with_the_workers_or_else_with_the_commands_own(shell, ended):
+    assert shell.run("retention", "--set", "1h", "--set-failed", "90d")[0] == 1
+    own = RetentionPeriods(retention_ms=60 * DAY_MS, failed_retention_ms=60 * DAY_MS)
+    register(shell, "careful", own_retention=own, reads_stored_retention=True)
+    assert shell.run(*SET)[0] == 1
+    assert "from 60d" in shell.err
+    assert "careful" in shell.out("retention", "--show")
+
+
+def test_a_pass_by_shorter_settings_than_a_workers_is_warned(shell, ended, caplog):
+    own = RetentionPeriods(retention_ms="off", failed_retention_ms="off")
+    register(shell, "careful", own_retention=own, reads_stored_retention=True)
+    shell.out("retention", "--older-than", "1d")
+    assert "[retention_shorter]" not in caplog.text + shell.err
+    shell.out("retention")
+    assert "[retention_shorter]" in caplog.text + shell.err
+
+
+def test_setting_names_the_live_workers_of_earlier_releases(shell, ended):
+    register(shell, "old-1", host="db7", pid=41)
+    register(shell, "new-1", reads_stored_retention=True)
+    assert [one["worker_instance_id"] for one in shell.json(*SET)["earlier_workers"]] == ["old-1"]
+    assert "old-1 (host db7, pid 41" in shell.err
+    assert "new-1" not in shell.err
+
+
+@pytest.mark.parametrize(("own", "period"), [("0s", "30d"), ("off", "0s")])
+def test_a_pass_follows_the_stored_periods(shell, ended, monkeypatch, own, period):
+    monkeypatch.setenv("FF_RETENTION", own)
+    shell.out("retention", "--set", period, "--set-failed", period, "--yes")
+    assert shell.state(ended) == "cancelled"
+    assert shell.json("retention")["Trimmed"]["executions"] == (period == "0s")
+
+
+def test_older_than_means_what_it_says_while_the_stored_periods_are_off(shell, ended):
+    shell.out("retention", "--set", "off", "--set-failed", "off")
+    assert shell.run("retention")[0] == 2
+    assert shell.json("retention", "--older-than", "0s")["Trimmed"]["executions"] == 1
+
+
+@pytest.mark.server
+def test_it_works_through_a_server_and_explains_an_earlier_one(shell, monkeypatch):
+    with served_from_a_thread() as shell.url:
+        assert "this server" in shell.out("retention", "--show")
+        assert shell.json(*SET)["stored"] == stored(shell) == STORED
+        known = {name: kind for name, kind in commands.operations().items() if name != "read_retention"}
+        monkeypatch.setattr(commands, "operations", lambda: known)
+        assert shell.run(*SET)[0] == 1
+        assert "server is of an earlier release" in shell.err
+        assert shell.json("retention")["Trimmed"]["executions"] == 0
