@@ -75,7 +75,7 @@ from flowfabric.contracts.quotas import (
     DeclareQuotaPolicyArgs,
     RemoveQuotaOverridesArgs,
 )
-from flowfabric.contracts.retention import SetRetentionArgs, TrimRetentionArgs, UnsetRetentionArgs
+from flowfabric.contracts.retention import Retention, SetRetentionArgs, TrimRetentionArgs, UnsetRetentionArgs
 from flowfabric.contracts.signals import DeliverApprovalSignalArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.suspensions import CloseWaitpointArgs, ResumeExecutionArgs, SuspendExecutionArgs
@@ -442,7 +442,7 @@ async def trimming(engine: Engine) -> Command[Any]:
 
 
 async def storing_periods(engine: Engine) -> Command[Any]:
-    return SetRetentionArgs(retention_ms=7 * DAY_MS, failed_retention_ms="off", reason="why")
+    return SetRetentionArgs(retention_ms=7 * DAY_MS, failed_retention_ms=Retention.OFF, reason="why")
 
 
 async def unsetting_periods(engine: Engine) -> Command[Any]:

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from flowfabric import FlowFabric, errors, sync
-from flowfabric.contracts import RetentionPeriods
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.retention import Retention, RetentionPeriods
 from flowfabric.core.records import Execution
 from flowfabric.engine.duties import DutyRunner, periods, without_duties
 from flowfabric.engine.duties.loop import sweep
@@ -105,7 +105,7 @@ async def test_a_trim_of_the_log_reads_the_periods_again_before_each_step(bed, m
 
 
 async def test_a_stored_period_of_years_also_keeps_the_operator_log(bed):
-    await bed.execute(setting(1_000 * DAY_MS, "off"))
+    await bed.execute(setting(1_000 * DAY_MS, Retention.OFF))
     await bed.store.trim_events(await bed.store.last_event(), sparing=log_retention.UNTRIMMED_FAMILIES)
     bed.clock.advance(500 * DAY_MS)
     assert await sweep(bed.engine, retention_duties(DAY_MS)[-1]) == 0
@@ -114,7 +114,7 @@ async def test_a_stored_period_of_years_also_keeps_the_operator_log(bed):
 async def test_the_gauge_of_overdue_runs_follows_the_stored_periods(bed):
     await ended(bed)
     bed.clock.advance(2 * DAY_MS)
-    for period, expected in (WEEK_MS, [0]), (0, [2 * 86_400]), ("off", []):
+    for period, expected in (WEEK_MS, [0]), (0, [2 * 86_400]), (Retention.OFF, []):
         await bed.execute(setting(period, period))
         samples = await read_store(bed.engine, DUTIES, Names())
         assert [one.value for one in samples if one.gauge == "ff_retention_overdue_seconds"] == expected
@@ -128,7 +128,9 @@ def test_a_sync_app_sets_reads_and_unsets_the_periods():
             ff.set_retention(MONTH, failed_retention=-1)
         ff.set_retention(MONTH, failed_retention=math.inf)
         ff.set_retention(60)
-        assert ff.retention().stored == RetentionPeriods(retention_ms=60_000, failed_retention_ms="off")
+        assert ff.retention().stored == RetentionPeriods(
+            retention_ms=60_000, failed_retention_ms=Retention.OFF
+        )
         assert ff.unset_retention().stored is None
 
 

@@ -691,7 +691,7 @@ def _retention_verb(verbs: Any) -> None:
     verb.add("--set-failed TIME", "store how long they keep failed and expired runs", values.retention_period)
     verb.add("--show", "show the stored periods, or else the settings of the live workers")
     verb.add("--unset", "remove the stored periods, so that each process uses its own settings")
-    verb.add("--because TEXT", _NOTE, str, default="", dest="reason")
+    _note(verb)
     verb.add("--yes", "shorten the periods without asking for confirmation")
 
 

@@ -37,7 +37,9 @@ def duration_ms(text: str) -> int:
 
 def retention_period(text: str) -> int | str:
     """Parse a duration into milliseconds, or accept ``off``."""
-    return text if text == "off" else duration_ms(text)
+    from flowfabric.contracts.retention import Retention
+
+    return Retention.OFF if text == "off" else duration_ms(text)
 
 
 def overlap(text: str) -> Any:

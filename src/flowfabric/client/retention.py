@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING, TypeVar
 
 from flowfabric import errors
-from flowfabric.contracts.retention import ReadRetentionArgs
+from flowfabric.contracts.retention import ReadRetentionArgs, Retention
 from flowfabric.util.arguments import milliseconds
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ R = TypeVar("R")
 
 def period_of(period: timedelta | float | None, name: str) -> RetentionPeriod | None:
     """Convert seconds or a timedelta to a period, and ``math.inf`` to ``off``."""
-    return "off" if period == math.inf else milliseconds(period, name)
+    return Retention.OFF if period == math.inf else milliseconds(period, name)
 
 
 async def read_status(engine: AnyEngine) -> RetentionStatus:

@@ -9,9 +9,17 @@ from msgspec import Meta
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.ids import Amount, DurationMs, Namespace, Text, WorkerId, WorkerInstanceId
 from flowfabric.contracts.limits import PAGE_ROWS_MAX, RETENTION_MS
+from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
 
-RetentionPeriod: TypeAlias = DurationMs | Annotated[str, Meta(max_length=3, pattern="^off$")]
+
+class Retention(Word):
+    """A retention period that is no duration: ``off`` keeps runs for ever."""
+
+    OFF = "off"
+
+
+RetentionPeriod: TypeAlias = DurationMs | Retention
 """How long something is kept after its end, in milliseconds, or ``off`` if it is kept for ever."""
 
 

@@ -13,7 +13,7 @@ from flowfabric.contracts.limits import (
     IDLE_FLOW_RETENTION_MS,
     SAFE_INTEGER_MAX,
 )
-from flowfabric.contracts.retention import RetentionPeriods
+from flowfabric.contracts.retention import Retention, RetentionPeriods
 from flowfabric.core.instants import shown_duration
 from flowfabric.core.records import (
     FAILED_PERIOD,
@@ -58,8 +58,8 @@ class RetentionPolicy(NamedTuple):
         """The two periods, as commands and records state them."""
         failed_ms = self.length_ms(FAILED_PERIOD)
         return RetentionPeriods(
-            retention_ms="off" if self.retention_ms >= SAFE_INTEGER_MAX else self.retention_ms,
-            failed_retention_ms="off" if failed_ms >= SAFE_INTEGER_MAX else failed_ms,
+            retention_ms=Retention.OFF if self.retention_ms >= SAFE_INTEGER_MAX else self.retention_ms,
+            failed_retention_ms=Retention.OFF if failed_ms >= SAFE_INTEGER_MAX else failed_ms,
         )
 
     def shortens(self, other: RetentionPolicy) -> bool:
@@ -127,7 +127,7 @@ def shown_period(period: RetentionPeriod) -> str:
 def shown_periods(periods: RetentionPeriods) -> str:
     """Format both periods for people.
 
-    >>> shown_periods(RetentionPeriods(retention_ms=30 * DAY_MS, failed_retention_ms="off"))
+    >>> shown_periods(RetentionPeriods(retention_ms=30 * DAY_MS, failed_retention_ms=Retention.OFF))
     '30d (failed runs: off)'
     """
     return f"{shown_period(periods.retention_ms)} (failed runs: {shown_period(periods.failed_retention_ms)})"

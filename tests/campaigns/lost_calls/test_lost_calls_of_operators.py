@@ -15,7 +15,7 @@ from flowfabric.contracts.lanes import SetLaneStateArgs
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.logs import AppendLogsArgs, NewLogRecord
 from flowfabric.contracts.policy import ExecutionPolicy, StreamPolicy
-from flowfabric.contracts.retention import SetRetentionArgs, UnsetRetentionArgs
+from flowfabric.contracts.retention import Retention, SetRetentionArgs, UnsetRetentionArgs
 from flowfabric.contracts.schedules import (
     ChangeScheduleArgs,
     DescribeScheduleArgs,
@@ -150,7 +150,7 @@ async def forgetting_a_flow(caller):
 
 async def periods_that_are_stored_and_unset(caller):
     await completed(caller, await started(caller))
-    await caller.ask(SetRetentionArgs(retention_ms=2 * DAY_MS, failed_retention_ms="off"))
+    await caller.ask(SetRetentionArgs(retention_ms=2 * DAY_MS, failed_retention_ms=Retention.OFF))
     await caller.pass_time(DAY_MS)
     await caller.ask(SetRetentionArgs(failed_retention_ms=DAY_MS))
     await caller.ask(UnsetRetentionArgs())

@@ -5,8 +5,8 @@ import io
 
 import pytest
 
-from flowfabric.contracts import RetentionPeriods
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.contracts.retention import Retention, RetentionPeriods
 from flowfabric.engine.engine import Engine
 from flowfabric.server.routes import commands
 from flowfabric.stores.urls import store_for
@@ -86,7 +86,7 @@ def test_the_first_periods_are_compared_with_the_workers_or_else_with_the_comman
 
 
 def test_a_pass_by_shorter_settings_than_a_workers_is_warned(shell, ended, caplog):
-    own = RetentionPeriods(retention_ms="off", failed_retention_ms="off")
+    own = RetentionPeriods(retention_ms=Retention.OFF, failed_retention_ms=Retention.OFF)
     register(shell, "careful", own_retention=own, reads_stored_retention=True)
     shell.out("retention", "--older-than", "1d")
     assert "[retention_shorter]" not in caplog.text + shell.err

@@ -8,6 +8,7 @@ from flowfabric import errors
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.contracts.retention import (
     ReadRetentionArgs,
+    Retention,
     RetentionPeriods,
     SetRetentionArgs,
     TrimRetentionArgs,
@@ -55,7 +56,7 @@ class StoredPeriodsConformance(StoreSuite):
         left = []
         for command in (
             UnsetRetentionArgs(),
-            setting("off", "off"),
+            setting(Retention.OFF, Retention.OFF),
             setting(None, 1_000),
             setting(1_000, None),
         ):
@@ -73,10 +74,10 @@ class StoredPeriodsConformance(StoreSuite):
     async def test_a_repeated_request_does_not_undo_a_later_change(self, bed: Bed) -> None:
         requests: dict[str, Any] = {"set": setting(0, 0), "unset": UnsetRetentionArgs()}
         first = [await bed.engine.execute(one, request_id=name) for name, one in requests.items()]
-        await bed.execute(setting(WEEK_MS, "off"))
+        await bed.execute(setting(WEEK_MS, Retention.OFF))
         assert [await bed.engine.execute(one, request_id=name) for name, one in requests.items()] == first
         stored = (await bed.execute(ReadRetentionArgs())).stored
-        assert stored == RetentionPeriods(retention_ms=WEEK_MS, failed_retention_ms="off")
+        assert stored == RetentionPeriods(retention_ms=WEEK_MS, failed_retention_ms=Retention.OFF)
 
     async def test_a_requested_pass_follows_stored_periods_unless_it_names_its_own(self, bed: Bed) -> None:
         await ended(bed)
@@ -93,7 +94,7 @@ class StoredPeriodsConformance(StoreSuite):
         assert removed == [(0, False), (0, False), (1, True)]
 
     async def test_the_status_names_live_workers_by_what_they_have_stated(self, bed: Bed) -> None:
-        own = RetentionPeriods(retention_ms=WEEK_MS, failed_retention_ms="off")
+        own = RetentionPeriods(retention_ms=WEEK_MS, failed_retention_ms=Retention.OFF)
         await bed.execute(registering("silent", ttl_ms=1_000))
         await bed.execute(registering("earlier"))
         await bed.execute(registering("direct", own_retention=own, reads_stored_retention=True))

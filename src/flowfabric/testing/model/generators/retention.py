@@ -12,6 +12,8 @@ from flowfabric.contracts.flows import CreateFlowArgs
 from flowfabric.contracts.limits import RETENTION_MS
 from flowfabric.contracts.retention import (
     ReadRetentionArgs,
+    Retention,
+    RetentionPeriod,
     SetRetentionArgs,
     TrimRetentionArgs,
     UnsetRetentionArgs,
@@ -48,10 +50,9 @@ def trim_retention_of_one_namespace(draw: Draw) -> TrimRetentionArgs:
 @generator(SetRetentionArgs, unbounded=True)
 def set_retention(draw: Draw) -> SetRetentionArgs:
     """Store one period or both. One alone is refused while none is stored."""
-    return SetRetentionArgs(
-        retention_ms=draw.pick((0, RETENTION_MS, "off")),
-        failed_retention_ms=draw.pick((0, RETENTION_MS, "off", None)),
-    )
+    periods: tuple[RetentionPeriod, ...] = (0, RETENTION_MS, Retention.OFF)
+    failed = draw.pick(periods) if draw.chance(0.75) else None
+    return SetRetentionArgs(retention_ms=draw.pick(periods), failed_retention_ms=failed)
 
 
 @generator(UnsetRetentionArgs, unbounded=True)
