@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from flowfabric.cli import main
-from flowfabric.engine.duties.table import DUTIES
+from flowfabric.engine.duties.table import DUTIES, under_periods
 
 
 class Served:
@@ -23,12 +23,12 @@ class Served:
 
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of the duties that the server's process has begun."""
+    """The names of the duties that the server's process has begun, and runs without stored periods."""
     names: list[str] = []
 
     class DutyRunner:
         def __init__(self, engine: Any, duties: Any) -> None:
-            names.extend(duty.name for duty in duties)
+            names.extend(duty.name for duty in duties if under_periods(duty, None))
 
         def start(self) -> None:
             return None
