@@ -25,9 +25,9 @@ from flowfabric.core.indexes import SEPARATOR
 from flowfabric.core.records import Execution, Lane, WorkerRegistration, key_for, lane_identity
 from flowfabric.core.rules.lanes import GIVES_NO_WORK
 from flowfabric.engine.duties.entries import entries_of
+from flowfabric.engine.duties.periods import current_duties
 from flowfabric.engine.operations.failing import count_left_markers
 from flowfabric.engine.operations.lists import load_all, members
-from flowfabric.engine.duties.periods import current_duties
 from flowfabric.engine.operations.retention_sweeps import SWEEPS
 from flowfabric.engine.operations.route_blockers import can_run
 from flowfabric.observability.metrics import Definition, Names

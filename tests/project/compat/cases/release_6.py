@@ -1,13 +1,37 @@
 """The cases that need release 6: shielded steps, templates, places, and compensations of earlier attempts."""
 
 import asyncio
+import math
 from contextlib import suppress
 from dataclasses import dataclass
 
 import flowfabric
 from flowfabric import FixedBackoff, SyncTask, Task, Template
 from flowfabric.contracts import ReadLockArgs
-from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
+from tests.project.compat.cases.base import HALTED, LATER, MONTH, Case, Untouched, handler, same, soon
+
+
+class StoredRetention(Case):
+    """A version that can store retention periods does, and any other works beside that record."""
+
+    end = "done"
+
+    @handler()
+    async def main(self, task: Task) -> str:
+        await task.wait_for_signal("go")
+        return "done"
+
+    async def store(self):
+        if hasattr(self.ff, "set_retention"):
+            status = await self.ff.set_retention(MONTH, failed_retention=math.inf)
+            same("stored period", status.stored.retention_ms, MONTH * 1_000)
+
+    async def leave(self):
+        await self.store()
+
+    async def resume(self):
+        await self.store()
+        await super().resume()
 
 
 class CancelledInShield(Case):
