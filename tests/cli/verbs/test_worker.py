@@ -63,6 +63,17 @@ def test_a_worker_answers_for_its_metrics_at_an_address_of_its_own(
     assert "ff_lease_renewal_total" in told
 
 
+@pytest.mark.server
+def test_a_workers_gauge_of_overdue_runs_uses_its_own_retention(shell, start_worker, monkeypatch):
+    monkeypatch.setenv("FF_RETENTION", "off")
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        address = f"127.0.0.1:{listening.getsockname()[1]}"
+    start_worker("--metrics-listen", address)
+    told = httpx.get(f"http://{address}/metrics").text
+    assert "ff_store_up 1.0" in told
+    assert "ff_retention_overdue_seconds" not in told
+
+
 def test_a_worker_that_may_not_wait_gives_its_work_back(shell: Shell, start_worker: StartWorker) -> None:
     worker = start_worker("--drain-timeout", "100ms")
     running = shell.submit("last", 60, "--lane", "slow")

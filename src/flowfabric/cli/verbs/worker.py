@@ -22,7 +22,7 @@ from flowfabric.cli.output import print_json
 from flowfabric.cli.session import run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
-from flowfabric.engine.duties.table import DUTIES
+from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
 from flowfabric.observability.logs import configure_logging, remove_djangos_console
@@ -149,7 +149,8 @@ async def _serve(
     try:
         async with app:
             engine = app.engine if isinstance(app.engine, Engine) else None
-            with exposing(app.metrics, engine, DUTIES, listen):
+            own = duties(retention_ms=app._retention_ms, failed_retention_ms=app._failed_retention_ms)  # noqa: SLF001
+            with exposing(app.metrics, engine, own, listen):
                 finished = await _run_worker(app, settings, forced_exit, as_json=arguments.json)
         code = finished
     finally:
