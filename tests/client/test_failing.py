@@ -1,4 +1,4 @@
-"""A run is failing from a failed try that will be retried, until that call succeeds, gives up or is cancelled."""
+"""A run is failing from a failed try that will be retried, until that call has ended."""
 
 import asyncio
 import contextlib

@@ -45,13 +45,13 @@ def test_one_run_says_whether_it_had_a_delay_and_is_logged_once(shell, ids):
     assert shell.out("log").count("it is back") == 1
 
 
-@pytest.mark.parametrize(("answer", "code", "left"), [("y", 0, 1), ("n", 1, 3)])
-def test_a_filter_asks_first(shell, ids, monkeypatch, answer, code, left):
+@pytest.mark.parametrize(("answer", "code"), [("y", 0), ("n", 1)])
+def test_a_filter_asks_first(shell, ids, monkeypatch, answer, code):
     monkeypatch.setattr("flowfabric.cli.confirmation.is_interactive", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     assert shell.run("run-now", "--failing", "--failure", "pay.example")[0] == code
     assert "2 runs waiting. Filter: --failure pay.example --failing" in shell.err
-    assert len(delayed(shell)) == left
+    assert len(delayed(shell)) == (3 if code else 1)
 
 
 def test_skip_sleep_with_a_filter_needs_a_handler(shell, ids):
