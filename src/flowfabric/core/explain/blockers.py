@@ -109,7 +109,7 @@ def _by_time(facts: Facts, blocker: Blocker) -> Reason:
     sentence = (
         f"{subject} {f'{verb}s' if is_ahead else f'was due to {verb}'} {facts.when(until)}{cause or '.'}"
     )
-    advice = _WAIT if is_ahead else _RUN_A_PROCESS
+    advice = ("Wait, run it now, or cancel the run." if cause else _WAIT) if is_ahead else _RUN_A_PROCESS
     return Reason(WaitingReason.NOT_DUE, sentence, advice, {"until_ms": until}, names)
 
 
