@@ -146,6 +146,21 @@ async def test_skip_sleep_ends_a_sleep_in_a_race_but_no_timeout(ff, sim):
     assert [await run.run_now(skip_sleep=True) for run in others] == [False, False]
 
 
+async def test_skipped_sleeps_end_in_their_order(ff, sim):
+    ended = []
+
+    @ff.handler
+    async def program(task: Task):
+        async def after(days):
+            await task.sleep(days * DAY_S)
+            await task.step("note", ended.append, days)
+
+        await asyncio.gather(after(2), after(3), after(1))
+
+    assert await is_ended_now(sim, await ff.submit(program), skip_sleep=True)
+    assert ended == [1, 2, 3]
+
+
 async def test_the_delays_of_cancelled_calls_are_not_current(ff, sim, provider):
     @ff.handler
     async def program(task: Task):

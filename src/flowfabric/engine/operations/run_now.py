@@ -20,10 +20,10 @@ from flowfabric.core.journal.roles import (
     owner_of,
     role_of,
 )
-from flowfabric.core.records import Execution, JournalRecord
+from flowfabric.core.records import Execution, JournalRecord, key_for
 from flowfabric.core.vocabulary import Continuation
 from flowfabric.engine.operations.journal import PAGE_ENTRIES, name_and_ordinal
-from flowfabric.engine.operations.lists import index_pages, load_all, members, require_execution
+from flowfabric.engine.operations.lists import index_pages, load_all, members
 from flowfabric.engine.operations.registry import decide_one, operation
 
 if TYPE_CHECKING:
@@ -48,13 +48,18 @@ async def run_now(engine: Context, args: RunNowArgs, envelope: Envelope) -> RunN
 
 
 async def _command(engine: Context, args: RunNowArgs, envelope: Envelope) -> EndDelaysArgs:
-    execution = await require_execution(engine, args.execution_id, envelope.namespace)
+    loaded = await engine.store.load([key_for(Execution, args.execution_id)])
+    execution = loaded.rows[0][2]
+    if not isinstance(execution, Execution) or envelope.namespace not in (None, execution.namespace):
+        raise errors.ExecutionNotFound(execution_id=args.execution_id)
     is_waiting = execution.phase in (LifecyclePhase.RUNNABLE, LifecyclePhase.SUSPENDED)
     is_resuming = execution.continuation is Continuation.RESUME
     delays: dict[str, JournalKey | None] = {}
     cancelled = set[JournalKey]()
     if is_waiting and execution.attempt is not None:
-        delays, order = await _read_delays(engine, execution, with_sleeps=args.skip_sleep and is_resuming)
+        delays, order = await _read_delays(
+            engine, execution, loaded.now, with_sleeps=args.skip_sleep and is_resuming
+        )
         # A new attempt comes back to the calls that the failure of the last has cancelled.
         cancelled = await _cancelled_calls(engine, order) if is_resuming else cancelled
     return EndDelaysArgs(
@@ -68,13 +73,10 @@ async def _command(engine: Context, args: RunNowArgs, envelope: Envelope) -> End
 
 
 async def _read_delays(
-    engine: Context, execution: Execution, *, with_sleeps: bool
+    engine: Context, execution: Execution, now: int, *, with_sleeps: bool
 ) -> tuple[dict[str, JournalKey | None], list[str]]:
     """Return the entries whose time has not come, each with its call, and the entries of the order."""
-    now, scope = (
-        await engine.store.now(),
-        index_scope(execution.execution_id, str(execution.journal_generation)),
-    )
+    scope = index_scope(execution.execution_id, str(execution.journal_generation))
     roles = (Role.TRY, Role.SLEEP) if with_sleeps else (Role.TRY,)
     # A rollback waits for none of the delays at which it has stopped the handler.
     start = None if execution.rollback is None else (execution.rollback.requested_at, "")
@@ -95,6 +97,8 @@ async def _read_delays(
                 delays[entry.identity] = (
                     owner_of(entry.name) if role is Role.TRY else (entry.name, entry.ordinal)
                 )
+        if len(rows) < PAGE_ENTRIES:
+            break
     return delays, order if delays else []
 
 

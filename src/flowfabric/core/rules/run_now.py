@@ -102,9 +102,13 @@ def _end_entries(work: Work, execution: Execution, args: EndDelaysArgs) -> bool:
     ]
     if not entries:
         return False
+    # A handler sees its sleeps end in the order of their times, so they keep that order.
+    later_first = sorted({entry.wake_at or 0 for entry in entries if not entry.failed_try}, reverse=True)
+    leads_ms: dict[int | None, int] = {wake_at: rank for rank, wake_at in enumerate(later_first)}
     for entry in map(work.edit, entries):
+        entry.wake_at = work.now - (0 if entry.failed_try else leads_ms[entry.wake_at])
         # Copies of the journal notice a change by its time; see ``worker.runs.journals``.
-        entry.ended_at, entry.recorded_at, entry.wake_at = entry.recorded_at, work.now, work.now
+        entry.ended_at, entry.recorded_at = entry.recorded_at, work.now
     execution = work.edit(execution)
     execution.cached_by = ""
     if suspension is not None:
