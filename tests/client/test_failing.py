@@ -9,7 +9,7 @@ import pytest
 from flowfabric import FixedBackoff, FlowFabric, Retry, SyncTask, Task, errors, sync
 from flowfabric.contracts.bulk import ListBulksArgs
 from flowfabric.contracts.counts import ListFailureReasonsArgs
-from flowfabric.core.rules.shared.failing import CALLS_MAX
+from flowfabric.contracts.limits import FAILING_CALLS_MAX
 from flowfabric.testing import simulate
 from tests.support.outage import HOUR_S, PATIENT, add_shop, failing_ids
 from tests.support.simulations import everywhere, on
@@ -191,7 +191,7 @@ async def test_a_run_is_failing_until_the_last_of_many_calls_has_succeeded(ff, s
         )
         await task.sleep(DAY_S)
 
-    count = CALLS_MAX + 4
+    count = FAILING_CALLS_MAX + 4
     run = await ff.submit(program)
     await sim.advance(60 * count - 30)
     assert await is_failing(ff, run)
@@ -222,6 +222,74 @@ async def test_a_handler_is_failing_until_its_next_attempt_records_a_step_or_wai
     await sim.advance(HOUR_S + 1)
     assert not await is_failing(ff, run)
     assert progress != "step" or list(await run.result()) == [1, 0]
+
+
+@pytest.mark.parametrize("wait", ["signal", "sleep"])
+async def test_a_step_that_a_deployment_has_replaced_is_not_failing_once_the_run_waits(
+    ff, sim, provider, wait
+):
+    async def program(task: Task):
+        await (charging(task, provider) if provider.is_down else task.step("backup", provider.charge))
+        await (task.sleep(DAY_S) if wait == "sleep" else task.wait_for_signal("go"))
+
+    run = await ff.submit(ff.handler(program))
+    await sim.settle()
+    provider.is_down = False
+    await sim.advance(2 * HOUR_S)
+    assert len(provider.calls) == 2
+    assert not await is_failing(ff, run)
+
+
+@pytest.mark.parametrize("interruption", ["retry", "replay"])
+async def test_a_step_is_failing_again_when_a_later_attempt_waits_for_its_try(
+    ff, sim, provider, interruption
+):
+    @ff.handler(retries=1, backoff=1)
+    async def program(task: Task):
+        async def other():
+            await task.sleep(1)
+            if interruption == "retry" and task.attempt == 0:
+                raise OSError("out of stock")
+
+        await asyncio.gather(charging(task, provider), other())
+
+    run = await ff.submit(program)
+    await sim.advance(60)
+    if interruption == "replay":
+        await run.cancel()
+        await run.replay(keep_journal=True)
+        await sim.advance(1)
+    assert (await run.view()).failing.step == "charge"
+    assert await ff.runs(failing=True, reason="pay.example").run_now() == 1
+
+
+async def test_a_step_is_failing_while_its_next_try_waits(ff, sim, provider):
+    @ff.handler
+    async def program(task: Task):
+        async def outer():
+            await provider.charge()
+            await task.wait_for_signal("go")
+
+        await task.with_options(**PATIENT).step("outer", outer)
+
+    run = await ff.submit(program)
+    await sim.settle()
+    provider.is_down = False
+    await sim.advance(2 * HOUR_S)
+    assert (await run.state(), await is_failing(ff, run)) == ("suspended", True)
+
+
+async def test_a_rare_error_is_found_among_many_failing_calls(ff, sim):
+    async def fetch(item):
+        raise Retry("no such host" if item == 0 else "busy", after=60 + item)
+
+    @ff.handler
+    async def program(task: Task):
+        await task.with_options(retries=1).map(fetch, range(FAILING_CALLS_MAX + 4))
+
+    run = await ff.submit(program)
+    await sim.settle()
+    assert await failing_ids(ff, reason="no such host") == [run.execution_id]
 
 
 async def test_a_rollback_is_failing_only_while_a_compensation_is(ff, sim, provider):

@@ -19,7 +19,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
     WaitpointId,
 )
-from flowfabric.contracts.journal import CachedEntries, JournalEntry, Ordinal
+from flowfabric.contracts.journal import CachedEntries, JournalEntry, Ordinal, RetriedTries
 from flowfabric.contracts.limits import (
     AWAITED_EXECUTIONS_MAX,
     BRANCH_WAITS_MAX,
@@ -154,6 +154,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """Entries that the worker keeps. If a failover has lost one of them, ``is_cached`` has no effect."""
     values: Annotated[tuple[AwaitedValue, ...], Meta(max_length=AWAITED_EXECUTIONS_MAX)] = ()
     """The replies and notes of ``executions`` that end the wait too."""
+    retried_tries: RetriedTries | None = None
+    """The failing calls, which replace those that the run lists. None leaves that list as it is."""
 
     @property
     def is_single_wait(self) -> bool:

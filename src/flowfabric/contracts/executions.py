@@ -39,7 +39,7 @@ from flowfabric.contracts.ids import (
     TimestampMs,
 )
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.contracts.journal import CachedEntries, FailedStep, JournalEntry, NewSleep
+from flowfabric.contracts.journal import CachedEntries, FailedStep, JournalEntry, NewSleep, RetriedTries
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX, TAGS_MAX, TRACEBACK_BYTES_MAX
 from flowfabric.contracts.overlap import OverlapAction, OverlapPolicy
 from flowfabric.contracts.partitions import PartitionIndex
@@ -325,6 +325,8 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     """Entries that the worker keeps. If a failover has lost one of them, ``is_cached`` has no effect."""
     sleep: NewSleep | None = None
     """A sleep until ``delay_until`` to record in the same commit. This requires ``fence``."""
+    retried_tries: RetriedTries | None = None
+    """The failing calls, which replace those that the run lists. None leaves that list as it is."""
 
     def validate(self) -> None:
         """Require a fence for recording a sleep."""

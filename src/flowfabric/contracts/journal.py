@@ -24,6 +24,7 @@ from flowfabric.contracts.ids import (
 from flowfabric.contracts.limits import (
     BRANCH_WAITS_MAX,
     CONFIRMED_ENTRIES_MAX,
+    FAILING_CALLS_MAX,
     JOURNAL_BYTES_MAX,
     SIGNALS_PER_EXECUTION_MAX,
     U32_MAX,
@@ -169,6 +170,16 @@ class CachedEntry(Value):
 
 
 CachedEntries: TypeAlias = Annotated[tuple[CachedEntry, ...], Meta(max_length=CONFIRMED_ENTRIES_MAX)]
+
+
+class RetriedTry(Value):
+    """The key of the entry for the latest failed try of a step that a waiting handler is retrying."""
+
+    name: Name
+    ordinal: Ordinal
+
+
+RetriedTries: TypeAlias = Annotated[tuple[RetriedTry, ...], Meta(max_length=FAILING_CALLS_MAX)]
 
 
 class NewSleep(Value):

@@ -82,6 +82,8 @@ CHILDREN_PER_COMMIT = 50
 CHILD_DEPTH_MAX = 100
 PLACES_MAX = 1_000
 """The maximum number of runs that hold one lock."""
+FAILING_CALLS_MAX = 16
+"""The maximum number of failing calls that a run lists."""
 CONFIRMED_ENTRIES_MAX = 64
 """The maximum number of journal entries that a worker asks the store to confirm when it releases a lease."""
 

@@ -67,7 +67,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.budgets.manage import applies_to, denies, fits, fits_once_settled
 from flowfabric.core.rules.executions.delay import WAITING_CHILDREN, yield_lease
 from flowfabric.core.rules.journal import GIVEN_UP, has_entries, journal_entry, journal_wait
-from flowfabric.core.rules.shared.failing import note_progress
+from flowfabric.core.rules.shared.failing import note_progress, note_wait
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.mailbox import find_mailbox
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
@@ -212,6 +212,7 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
             values=values,
         )
     _require_flags(work, args)
+    note_wait(work, execution, args.retried_tries)
     if waiting:
         is_single = args.is_single_wait and not is_approval(waiting[0])
         suspension = _single_wait_suspension(work, execution, draft, waiting) if is_single else None

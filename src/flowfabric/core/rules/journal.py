@@ -155,7 +155,7 @@ def _record(
         if step is not None:
             _apply_step_effects(work, execution, step)
         if (failed_try or execution.failing) and not must_stop:
-            _update_failing(work, args, role)
+            _update_failing(work, args, entry)
         if execution.expects_compensation and role in (Role.STEP, Role.SLEEP, Role.TRY):
             work.edit(execution).expects_compensation = False
         if execution.has_unchecked_input and execution.rollback is None:
@@ -174,14 +174,14 @@ def _record(
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop, era=era)
 
 
-def _update_failing(work: Work, args: RecordStepArgs | RecordSleepArgs, role: str) -> None:
+def _update_failing(work: Work, args: RecordStepArgs | RecordSleepArgs, entry: JournalRecord) -> None:
     """Note what a new entry shows: a failed try, the end of failing calls, or the handler's progress."""
     if isinstance(args, RecordStepArgs):
         labels = filter(None, (f"{args.name}[{args.ordinal}]", args.ends_group, *args.given_up))
         note_ended_calls(work, work.execution(args.execution_id), labels)
     elif args.failed_try is not None:
-        note_failed_try(work, work.execution(args.execution_id), args)
-    if role in (Role.STEP, Role.SLEEP):
+        note_failed_try(work, work.execution(args.execution_id), entry)
+    if entry.role in (Role.STEP, Role.SLEEP):
         note_progress(work, work.execution(args.execution_id))
 
 

@@ -138,8 +138,7 @@ class Tries:
         try_once = self._try_once if journal.tracing is None else self._try_in_span
         while True:
             if self._next_at is not None:
-                await self._runtime.sleep_until(self._next_at)
-                await self._runtime.begin()
+                await self._until_next_try(self._next_at)
             if self._options.deadline_ms is not None:
                 await self._check_deadline(self._options.deadline_ms, function)
             if shielded is not None:
@@ -182,6 +181,12 @@ class Tries:
                 cleaning = _run_all(inner.take_cleanups())
                 await (uninterrupted(cleaning) if has_undo else cleaning)
             return value
+
+    async def _until_next_try(self, next_at: int) -> None:
+        if (latest := self._latest) and latest.failed_try and not latest.failed_try.is_last:
+            self._journal.retried[self._journal_key] = latest.name, latest.ordinal
+        await self._runtime.sleep_until(next_at)
+        await self._runtime.begin()
 
     async def _outlast_caller(self, one_try: Coroutine[Any, Any, Any], gate: Gate) -> Any:
         """Run a try in an asyncio task of its own, and keep the caller's cancellation from it.

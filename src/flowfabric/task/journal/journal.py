@@ -75,6 +75,7 @@ class Journal(Entries):
         release: an id of the code and the handler's version.
         root_log: the stored event order of the handler's code outside steps.
         logs: ``root_log``, and the stored event order of each running step that has made calls of its own.
+        retried: the key of the latest failed try of each open step that has one, by the step's key.
         returned_failures: the failures that integrations have passed on, if there are any.
         shielded: the shielded steps, if this run has reached one or an earlier run may have left one.
         version: the handler's version, if it has one.
@@ -112,6 +113,7 @@ class Journal(Entries):
         if (LEFT_STEPS_NAME, 0) in self.recorded:
             self.shielded = ShieldedSteps(self)
         self.logs: dict[Gate, GateLog] = {}
+        self.retried: dict[JournalKey | None, JournalKey] = {}
         self._broken_hooks = code.broken_hooks
         self._series = f"{claim.execution_id}/{claim.replay_count}/{claim.retry_count}"
         self._writer = hashlib.blake2b(f"{self.release}/{self._series}".encode(), digest_size=4).hexdigest()
@@ -642,6 +644,7 @@ class JournalCall(Call):
         journal, log = self._journal, self.log
         is_gated = log is not None and self._outer is None
         journal.leased.unshield(self._journal_key)
+        journal.retried.pop(self._journal_key, None)
         # Reset `current_call` before the outcome is delivered. Event loop callbacks then count as handler
         # code again, so that the `Gate` can detect a cancellation that is about to arrive.
         try:  # noqa: SIM105 - every call passes here, and `suppress` builds an object

@@ -28,8 +28,8 @@ from flowfabric.contracts.branches import (
 )
 from flowfabric.contracts.conditions import ByName, Single
 from flowfabric.contracts.executions import DelayExecutionArgs
-from flowfabric.contracts.journal import NewSleep
-from flowfabric.contracts.limits import AWAITED_EXECUTIONS_MAX, BRANCH_WAITS_MAX
+from flowfabric.contracts.journal import NewSleep, RetriedTry
+from flowfabric.contracts.limits import AWAITED_EXECUTIONS_MAX, BRANCH_WAITS_MAX, FAILING_CALLS_MAX
 from flowfabric.contracts.suspensions import (
     SuspendAlreadySatisfied,
     SuspendExecutionArgs,
@@ -374,19 +374,27 @@ class Waits:
             await self._record_sleeps(waits)
         delayed = await self._leased.execute(
             DelayExecutionArgs(
-                **journal.work, **self._cache_fields(), delay_until=until, source=LEASE_HOLDER, sleep=sleep
+                **journal.work, **self._release_fields(), delay_until=until, source=LEASE_HOLDER, sleep=sleep
             )
         )
         if delayed.entry is not None:
             journal.keep(delayed.entry)
             first.sleep_key, self._confirmed = None, self._confirmed + 1
 
-    def _cache_fields(self) -> dict[str, Any]:
-        """Return the fields with which a command that releases the lease describes the worker's cache."""
+    def _release_fields(self) -> dict[str, Any]:
+        """Return the fields with which a command that releases the lease describes the handler."""
         resident, is_cached = self._leased.resident, self._leased.lease.is_cached
         entries = resident.entries_to_confirm() if is_cached and resident is not None else ()
         self._confirmed = len(entries)
-        return {"is_cached": is_cached, "cached_entries": entries}
+        retried = self._journal.retried
+        # A step that waits for a budget has yet to look up its tries.
+        is_whole = len(retried) <= FAILING_CALLS_MAX and not any(wait.headroom for wait in self._waits)
+        tries = (
+            tuple(RetriedTry(name=name, ordinal=ordinal) for name, ordinal in retried.values())
+            if is_whole
+            else None
+        )
+        return {"is_cached": is_cached, "cached_entries": entries, "retried_tries": tries}
 
     async def _sleep_here(self, waits: list[Wait], stay: Stay) -> float:
         """Keep the lease and the slot of an idle handler for a short sleep; see ``_look``."""
@@ -473,7 +481,7 @@ class Waits:
             wake_at=wake_at,
             reason_code=waits[0].reason,
             keep_lease=keep_lease,
-            **({} if keep_lease else self._cache_fields()),
+            **({} if keep_lease else self._release_fields()),
         )
         async with self.asking:
             # A wait that was cancelled before the lock was taken would never return a signal that it got.

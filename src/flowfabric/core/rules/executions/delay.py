@@ -32,7 +32,7 @@ from flowfabric.core.records import Blocker, Execution, HoldBack, PendingRelease
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.journal import has_entries, record_sleep
-from flowfabric.core.rules.shared.failing import note_progress
+from flowfabric.core.rules.shared.failing import note_progress, note_wait
 from flowfabric.core.rules.shared.fencing import fenced, store_release_result, stored_release_result
 from flowfabric.core.rules.shared.transitions import (
     delay_blocker,
@@ -94,6 +94,7 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
     execution = work.edit(execution)
     if until > work.now:
         note_progress(work, execution)
+    note_wait(work, execution, args.retried_tries)
     yield_lease(work, execution, WORKER_DELAY, delay_blocker(work, until, BlockingReason.WAITING_FOR_DELAY))
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id

@@ -6,54 +6,86 @@ be an editable copy.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
+from flowfabric.contracts.limits import FAILING_CALLS_MAX
 from flowfabric.core.commands import CheckFailingArgs, Settled
 from flowfabric.core.filters import digest, generalize
 from flowfabric.core.journal.roles import owner_of, step_title
-from flowfabric.core.records import Execution, FailingCall, FailingMarker, failing_identity, key_for
+from flowfabric.core.records import (
+    Execution,
+    FailingCall,
+    FailingMarker,
+    JournalRecord,
+    failing_identity,
+    journal_identity,
+    key_for,
+)
 from flowfabric.core.registry import no_subject, rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from flowfabric.contracts.journal import RecordSleepArgs
+    from flowfabric.contracts.journal import RetriedTries
     from flowfabric.core.records import Key
     from flowfabric.core.work import Work
 
-CALLS_MAX: Final = 16
-"""The number of failing calls that an execution lists.
-
-Of more, those with the latest next tries are kept. The others are tried first, and are listed again if they
-fail, so the execution stays listed for as long as any call waits.
-"""
 CHECK_MS: Final = 3_600_000
 """The interval at which a marker is compared with its execution."""
 
 
-def note_failed_try(work: Work, execution: Execution, args: RecordSleepArgs) -> None:
+def note_failed_try(work: Work, execution: Execution, entry: JournalRecord) -> None:
     """List a step or a compensation as failing, or stop listing it after its last try."""
-    failed, owner = args.failed_try, owner_of(args.name)
-    assert failed is not None
-    ordinal = None if owner is None else owner[1]
-    calls = list(execution.failing)
-    earlier = next((one for one in calls if (one.name, one.ordinal) == (failed.step, ordinal)), None)
-    if failed.is_last:
+    call, calls = _call_of(execution, entry), list(execution.failing)
+    earlier = next((one for one in calls if (one.name, one.ordinal) == (call.name, call.ordinal)), None)
+    if entry.failed_try is not None and entry.failed_try.is_last:
         _set_failing(work, execution, [one for one in calls if one is not earlier])
         return
-    call = FailingCall(
+    calls = [replace(call, since=one.since) if one is earlier else one for one in calls if one.name]
+    calls += [call] if earlier is None else []
+    if len(calls) > FAILING_CALLS_MAX:
+        # The call that is left out is tried before one that is kept, and is listed again if it fails. So the
+        # execution stays listed for as long as any call waits, and a rare error stays searchable.
+        counts = Counter(one.reason_id for one in calls)
+        calls.remove(min(calls, key=lambda one: (counts[one.reason_id] == 1, one.next_try_at)))
+    _set_failing(work, execution, calls)
+
+
+def note_wait(work: Work, execution: Execution, tries: RetriedTries | None) -> None:
+    """List exactly the calls that a waiting handler says it is retrying, if it says so.
+
+    A deployment may have removed a listed call, and a later attempt may be back at an unlisted one.
+    """
+    if tries is None or not (tries or execution.failing):
+        return
+    listed: dict[object, FailingCall] = {(one.name, one.ordinal): one for one in execution.failing}
+    owners = {owner_of(one.name) for one in tries}
+    journal = execution.execution_id, execution.journal_generation
+    unlisted = [
+        journal_identity(*journal, one.name, one.ordinal) for one in tries if owner_of(one.name) not in listed
+    ]
+    found = [
+        _call_of(execution, one) for one in work.read_all(JournalRecord, unlisted) if one and one.failed_try
+    ]
+    kept = [call for owner, call in listed.items() if owner in owners]
+    _set_failing(work, execution, kept + [listed.get((one.name, one.ordinal), one) for one in found])
+
+
+def _call_of(execution: Execution, entry: JournalRecord) -> FailingCall:
+    failed, owner, failed_at = entry.failed_try, owner_of(entry.name), entry.ended_at or entry.recorded_at
+    assert failed is not None
+    return FailingCall(
         name=failed.step,
-        ordinal=ordinal,
+        ordinal=None if owner is None else owner[1],
         error=failed.error,
         reason_id=_reason_id(execution, failed.step, failed.error),
-        since=work.now if earlier is None else earlier.since,
-        failed_at=work.now,
-        next_try_at=args.wake_at,
+        since=failed_at,
+        failed_at=failed_at,
+        next_try_at=entry.wake_at or 0,
     )
-    calls = [call if one is earlier else one for one in calls if one.name] + [call] * (earlier is None)
-    if len(calls) > CALLS_MAX:
-        calls.remove(min(calls, key=lambda one: one.next_try_at))
-    _set_failing(work, execution, calls)
 
 
 def note_failed_attempt(work: Work, execution: Execution, error: str, next_try_at: int) -> None:
