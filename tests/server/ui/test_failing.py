@@ -53,6 +53,7 @@ async def test_the_overview_groups_failing_runs_and_a_form_that_is_sent_twice_ac
     overview = await read(client, "/ui/")
     assert "3 runs failing" in text(overview)
     assert "No failures" not in overview
+    assert "0 retrying" not in text(overview)
     assert "refused order … order · step charge" in text(overview)
     form = await open_form(client, link(overview, "Run now"))
     await sim.advance(1)
