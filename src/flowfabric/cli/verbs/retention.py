@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from flowfabric import errors
 from flowfabric.app import failed_retention_ms_of, retention_ms_of
 from flowfabric.cli.confirmation import is_confirmed
-from flowfabric.cli.exits import REFUSED, UsageError
+from flowfabric.cli.exits import REFUSED, UsageError, invalid_as_usage
 from flowfabric.cli.options import given_options
 from flowfabric.cli.output import field_lines, print_note, print_result, printable, table
 from flowfabric.cli.session import open_engine
@@ -16,6 +16,7 @@ from flowfabric.contracts.retention import SetRetentionArgs, TrimRetentionArgs, 
 from flowfabric.core.retention import KEEP_ALL, RetentionPolicy, shown_period, shown_periods
 from flowfabric.core.rules.retention_periods import periods_after
 from flowfabric.engine.operations.retention_periods import warn_of_shorter_periods
+from flowfabric.stores.urls import is_server, missing_file
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 _USES: Final = (("--set", "--set-failed"), ("--show",), ("--unset",), ("--older-than", "--limit"))
 """The options of each use of the command."""
+_OFF: Final = "FF_RETENTION is off. Pass --older-than to delete runs anyway."
 _KEEP_SETTINGS: Final = (
     "Processes of earlier releases ignore stored periods, so keep FF_RETENTION and FF_FAILED_RETENTION "
     "until no old process is left, including servers and web apps."
@@ -39,6 +41,10 @@ async def retention(arguments: Namespace) -> int:
         raise UsageError(f"give either {uses[0]} or {uses[1]}, but not both.")
     if arguments.reason and not given & {"--set", "--set-failed", "--unset"}:
         raise UsageError("--because needs --set, --set-failed or --unset.")
+    if not given & {"--set", "--set-failed", "--show", "--unset", "--older-than"}:
+        with invalid_as_usage():
+            if _own_policy() == KEEP_ALL and not is_server(arguments.url) and missing_file(arguments.url):
+                raise UsageError(_OFF)
     async with open_engine(arguments, everywhere=True) as engine:
         if arguments.show:
             return _print_status(arguments, await read_status(engine))
@@ -87,7 +93,7 @@ async def _check_own_periods(engine: AnyEngine, own: RetentionPolicy) -> None:
         if RetentionPolicy.of(status.stored) == KEEP_ALL:
             raise UsageError("The stored periods are off. Pass --older-than to delete runs anyway.")
     elif own == KEEP_ALL:
-        raise UsageError("FF_RETENTION is off. Pass --older-than to delete runs anyway.")
+        raise UsageError(_OFF)
     elif status is not None:
         warn_of_shorter_periods(own, status.workers)
 
