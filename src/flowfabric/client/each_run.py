@@ -17,7 +17,6 @@ from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.states import PublicState
-from flowfabric.engine.operations.bulk import REFUSALS_KEPT, ROUND, bulk_command, refusals_among
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.base import Command
     from flowfabric.contracts.reads import ExecutionSummary
 
-PAGE_RUNS: Final = ROUND
+PAGE_RUNS: Final = 256
 
 
 class Executor(Protocol):
@@ -109,6 +108,8 @@ async def act_on_each(
     engine: Executor, request: StartBulkArgs, on_progress: Callable[[Progress], None] = lambda _: None
 ) -> Progress:
     """Apply a bulk action to each run that its preview selects. The filter's times must be resolved."""
+    from flowfabric.engine.operations.bulk import bulk_command  # noqa: PLC0415 - imports all rules
+
     progress = Progress()
     preview = PreviewBulkArgs(act=request.act, filter=request.filter, as_of=request.as_of, with_ids=True)
     while True:
@@ -123,6 +124,8 @@ async def act_on_each(
 
 
 async def _execute_page(engine: Executor, commands: Sequence[Any], progress: Progress) -> None:
+    from flowfabric.engine.operations.bulk import REFUSALS_KEPT, refusals_among  # noqa: PLC0415 - as above
+
     answers = await engine.execute_many(commands) if commands else []
     results = {
         command.execution_id: answer
