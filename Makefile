@@ -7,6 +7,7 @@ PYTHON ?= python3
 JOBS ?= $(if $(filter test,$@),2,3)
 ARGS ?=
 UPGRADE ?=
+REDIS ?= redis-server
 
 # The stamps carry a checksum of this folder's path: a copied or moved checkout sets up its own .venv.
 PLACE := $(shell pwd -P | cksum | cut -d ' ' -f 1)
@@ -27,7 +28,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-alerts test-all test-browser test-failover test-pgbouncer test-rest test-typescript test-versions coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
+.PHONY: help demo test test-alerts test-all test-browser test-failover test-pgbouncer test-redis test-rest test-typescript test-versions coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
 
 help: ## show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done

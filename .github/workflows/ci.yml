@@ -49,12 +49,13 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: sudo apt-get update && sudo apt-get install --yes pgbouncer
+      - run: sudo apt-get update && sudo apt-get install --yes pgbouncer redis-server
       - run: make test
       - run: make test-rest
       - run: make test-browser # uses the runner's Chrome
       - run: make test-failover
       - run: make test-pgbouncer
+      - run: make test-redis
 
   compat:
     runs-on: ubuntu-24.04

@@ -52,8 +52,8 @@ def test_no_part_of_a_password_is_shown(use, template):
 
 
 def test_the_scheme_is_shown():
-    with pytest.raises(InvalidInput, match="'rediss://…'"):
-        store_for("rediss://127.0.0.9")
+    with pytest.raises(InvalidInput, match="'amqps://…'"):
+        store_for("amqps://127.0.0.9")
 
 
 async def test_a_simulation_refuses_a_server_by_its_scheme():

@@ -32,7 +32,7 @@ START_TIMEOUT_S = 90
 """For a machine that many share. The time limit of a test is a little more."""
 QUICK = {"appendonly": "yes", "appendfsync": "no", "save": "", "repl-diskless-sync-delay": "0"}
 PROGRAM_VARIABLE = "TEST_VALKEY"
-"""Names a ``valkey-server`` program to test instead of the wheel's."""
+"""Names a ``valkey-server`` or ``redis-server`` program to test instead of the wheel's."""
 SLOTS = 16_384
 FORMING_TIMEOUT_MS = "30000"
 """After which silence servers give each other up while a cluster is made. On a busy machine it never comes
@@ -436,6 +436,11 @@ def cluster() -> Cluster:
 def server() -> Server:
     """The server of this process."""
     return Server()
+
+
+def is_redis() -> bool:
+    """Whether the servers of these tests are Redis."""
+    return b"valkey_version:" not in server().ask_all("INFO", "server")
 
 
 def prefix_of(place: Path | str) -> str:

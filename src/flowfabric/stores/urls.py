@@ -15,7 +15,7 @@ PostgreSQL, ``postgresql://user@host/database``:
 - ``?listen=off`` disables LISTEN.
 - ``?durability=D1`` accepts a server that is not known to survive power loss.
 
-Valkey, ``valkey://user:password@host:6379/0``:
+Valkey, ``valkey://user:password@host:6379/0``, and Redis, with ``redis`` for ``valkey`` in each scheme:
 
 - ``valkeys://`` uses TLS. ``?ca_file=`` sets a private certificate authority, and
   ``?cert_file=&key_file=`` a client certificate.
@@ -296,16 +296,18 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
         raise Unavailable(
             f"Back up PostgreSQL with pg_dump --format=custom --schema={schema} --file={target} {database}"
         )
+    product = _product_of(parts.scheme)
     if parts.scheme.endswith("+sentinel"):
         raise Unavailable(
-            "Ask the Sentinels for the primary's address, then back up the primary with valkey-cli -h "
+            f"Ask the Sentinels for the primary's address, then back up the primary with {product}-cli -h "
             f"HOST -p PORT --rdb {target}"
         )
     if parts.scheme in VALKEY_SCHEMES:
         servers = "each primary of the cluster" if "+cluster" in parts.scheme else "the server"
         address = f"-h {parts.hostname or 'localhost'} -p {_port(url, 6379)}"
         raise Unavailable(
-            f"Back up {servers} with the Valkey backup tool: valkey-cli {address} --rdb {target}"
+            f"Back up {servers} with the {product.title()} backup tool: "
+            f"{product}-cli {address} --rdb {target}"
         )
     path = _file_path(url)
     if path is None:
@@ -379,8 +381,9 @@ def _valkey_store(url: str, *, upgrade: bool) -> Store:
     try:
         from flowfabric.stores.valkey import Settings, ValkeyStore
     except ModuleNotFoundError as missing:
-        raise StoreUnusable(f"{missing.name} is not installed. {install_advice('valkey')}") from missing
+        raise StoreUnusable(f"{missing.name} is not installed. {install_advice(product)}") from missing
     parts = _server_url(url)
+    has_tls = parts.scheme.startswith(f"{product}s")
     has_sentinels = parts.scheme.endswith("+sentinel")
     known = sorted(VALKEY_OPTIONS + SENTINEL_OPTIONS) if has_sentinels else VALKEY_OPTIONS
     options, database = _options(url, parts.query, known), parts.path.removeprefix("/") or "0"
@@ -388,16 +391,17 @@ def _valkey_store(url: str, *, upgrade: bool) -> Store:
         raise _invalid_url(url, "name one host, and the others with ?seeds=host:port,other:port")
     if has_sentinels and (not options.get("primary") or "socket" in options):
         raise _invalid_url(
-            url, "name a Sentinel's host and the primary, as in valkey+sentinel://host?primary=name"
+            url, f"name a Sentinel's host and the primary, as in {product}+sentinel://host?primary=name"
         )
-    if not parts.scheme.startswith("valkeys") and options.keys() & {"ca_file", "cert_file", "key_file"}:
-        raise _invalid_url(url, "ca_file, cert_file and key_file need TLS: begin the URL with valkeys")
+    if not has_tls and options.keys() & {"ca_file", "cert_file", "key_file"}:
+        raise _invalid_url(url, f"ca_file, cert_file and key_file need TLS: begin the URL with {product}s")
     if not _PREFIX.fullmatch(options.get("prefix", "ff")):
         raise _invalid_url(url, "prefix must be 1 to 48 lowercase letters, digits and underscores")
     if not (database.isascii() and database.isdigit()):
-        raise _invalid_url(url, "the database must be a number, as in valkey://localhost:6379/0")
+        raise _invalid_url(url, f"the database must be a number, as in {product}://localhost:6379/0")
     return ValkeyStore(
         Settings(
+            product=product,
             host=parts.hostname or "localhost",
             port=_port(url, 26379 if has_sentinels else 6379),
             socket=options.get("socket"),
@@ -410,7 +414,7 @@ def _valkey_store(url: str, *, upgrade: bool) -> Store:
             sentinel_password=options.get("sentinel_password"),
             seeds=tuple(_seeds(url, options.get("seeds"))),
             shards=_positive_int(url, options, "shards", 0) or None,
-            tls=parts.scheme.startswith("valkeys"),
+            tls=has_tls,
             ca_file=options.get("ca_file"),
             cert_file=options.get("cert_file"),
             key_file=options.get("key_file"),

@@ -22,7 +22,7 @@ from flowfabric.stores.valkey.library import library
 from flowfabric.stores.valkey.preflight import attest, warn_of_risks
 from tests.stores.builders import counter, creation, record_of, version_of
 from tests.support.ports import free_port
-from tests.support.valkey import Server, server
+from tests.support.valkey import Server, is_redis, server
 
 
 async def refused(store: ValkeyStore, error: type[Exception], words: str) -> None:
@@ -152,7 +152,7 @@ class TestRefusals:
         [
             ({"valkey_version": ""}, errors.StoreUnusable, "is not a Valkey server"),
             ({"valkey_version": "7.2.5"}, errors.StoreUnusable, r"Valkey 7\.2\.5; 8 or newer"),
-            ({"valkey_version": "", "redis_version": "7.2.4"}, errors.StoreUnusable, r"runs Redis 7\.2\.4"),
+            ({"valkey_version": "", "redis_version": "6.2.4"}, errors.StoreUnusable, r"Redis 6\.2\.4; 7 or"),
             ({"valkey_version": "unstable"}, errors.StoreUnusable, "'unstable', which is not a number"),
             ({"valkey_version": "²"}, errors.StoreUnusable, "which is not a number"),
             ({"server_mode": "cluster"}, errors.StoreUnusable, "part of a cluster"),
@@ -167,7 +167,8 @@ class TestRefusals:
 
     @pytest.mark.server
     async def test_one_server_of_a_cluster_that_speaks_as_redis_does(self, tmp_path: Path) -> None:
-        one = Server(cluster_enabled="yes", port=str(free_port()), extended_redis_compatibility="yes")
+        as_redis = {} if is_redis() else {"extended_redis_compatibility": "yes"}
+        one = Server(cluster_enabled="yes", port=str(free_port()), **as_redis)
         try:
             await refused(one.store(tmp_path), errors.StoreUnusable, "part of a cluster")
         finally:

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from msgspec.structs import replace
 
 from flowfabric.errors import InvalidInput
 from flowfabric.stores.urls import apply_migrations, pending_migrations, require_store, store_for
@@ -60,6 +61,9 @@ def settings_of(url: str) -> Settings:
 )
 def test_a_url_chooses_server_database_and_options(url: str, settings: Settings) -> None:
     assert settings_of(url) == settings
+    as_redis = settings_of(url.replace("valkey", "redis", 1))
+    assert as_redis == replace(settings, product="redis")
+    assert as_redis.label == settings.label.replace("valkey", "redis", 1)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +84,7 @@ def test_a_url_chooses_server_database_and_options(url: str, settings: Settings)
         ("valkey://host?primary=main", "unknown option 'primary'"),
         ("valkey://host?ca_file=/etc/ca.pem", "need TLS"),
         ("valkey://host?prefix=a&prefix=b", "prefix is given twice"),
-        ("rediss://host", "valkeys:// for rediss://"),
+        ("redis://host?ca_file=/etc/ca.pem", "begin the URL with rediss"),
         ("valkey://host:99999", "the port must be a number"),
     ],
 )

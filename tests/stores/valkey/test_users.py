@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from flowfabric.stores.valkey.upgrade import FORMAT_4_LIBRARY, FORMAT_5_LIBRARY
 from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.stores.formats import lower
+from tests.support.ports import free_port
 from tests.support.valkey import Cluster, Server, prefix_of
 
 pytestmark = pytest.mark.server
@@ -49,6 +51,19 @@ def spare() -> Iterator[Server]:
     add_users(made)
     yield made
     made.remove()
+
+
+def test_a_server_loads_the_file_as_it_is(tmp_path):
+    (file := tmp_path / "users.acl").write_text("")
+    server = Server(aclfile=str(file))
+    try:
+        file.write_bytes(USERS.read_bytes())
+        with suppress(ConnectionResetError):  # The file locks out the user who loads it.
+            server.ask("ACL", "LOAD")
+        assert server.ask("PING").startswith(b"-NOAUTH")
+        assert server.ask("AUTH", *WORKER.values()) == b"+OK"
+    finally:
+        server.remove()
 
 
 class TestAsWorker(ProtocolConformance):
@@ -143,12 +158,15 @@ async def test_a_denied_command_is_named(spare: Server, tmp_path: Path, command:
         await store.open()
         await store.commit(creation(counter(1)))
 
-    with pytest.raises(errors.StoreError, match=f"may not run {command.upper().replace('|', ' ')}"):
+    is_unnamed = command == "mset" and b"redis_version:7.0." in spare.ask_all("INFO", "server")
+    with pytest.raises(
+        errors.StoreError, match="ACL LOG" if is_unnamed else f"may not run {command.upper()}"
+    ):
         await write()
     await store.close()
 
 
-@pytest.mark.parametrize("rule", ["-client|capa", "-client|setname", "-client", "renamed"])
+@pytest.mark.parametrize("rule", ["-client +client|setname", "-client|setname", "-client", "renamed"])
 async def test_an_optional_command_may_be_denied_or_missing(tmp_path: Path, rule: str) -> None:
     settings = {"rename_command": "CLIENT hidden"} if rule == "renamed" else {}
     server = Server(
@@ -170,3 +188,29 @@ def test_an_unknown_command_is_named_without_its_arguments(spare: Server) -> Non
     message = str(server_error(reply, "the server"))
     assert "the command DISABLED" in message
     assert "secret" not in message
+
+
+async def test_a_server_without_functions_is_refused_with_that_reason(tmp_path):
+    server = Server(rename_command="FUNCTION hidden")
+    try:
+        with pytest.raises(errors.StoreUnusable, match="without functions, such as ElastiCache Serverless"):
+            await server.store(tmp_path).open()
+    finally:
+        server.remove()
+
+
+@pytest.mark.parametrize("login", [WORKER, {}], ids=["without CLIENT CAPA", "with all rights"])
+async def test_a_demoted_primary_answers_no_read(spare, tmp_path, login):
+    assert spare.ask("FUNCTION", "LOAD", library().source).startswith(b"$")
+    store = spare.store(tmp_path, **login)
+    await store.open()
+    try:
+        await store.commit(creation(counter()))
+        before = await store.load([counter().key])
+        assert spare.ask("REPLICAOF", "127.0.0.1", str(free_port())) == b"+OK"
+        with pytest.raises(errors.StoreUnreachable):
+            await store.load([counter().key])
+        assert spare.ask("REPLICAOF", "NO", "ONE") == b"+OK"
+        assert (await store.load([counter().key])).rows == before.rows
+    finally:
+        await store.close()

@@ -48,7 +48,7 @@ async def connect(settings: Settings, url: str) -> Any:
 
     Raises:
         PoolerFound: a pooler was detected. Reconnect with ``pooler`` set.
-        StoreError: TLS or the login failed.
+        StoreError: TLS or the login failed, or the password cannot be fetched.
         Exception: the driver's error for the last address, one of ``DRIVER_ERRORS``.
     """
     link = settings.link(url)

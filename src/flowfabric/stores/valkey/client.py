@@ -178,7 +178,7 @@ class Client:
             if not str(reply).startswith(NOT_ALLOWED):
                 raise server_error(reply, server.settings.label) from reply
             raise errors.StoreUnusable(
-                f"{server.settings.label} lacks the functions of this FlowFabric version, and the Valkey "
+                f"{server.settings.label} lacks the functions of this FlowFabric version, and the "
                 "user is not allowed to load them with FUNCTION LOAD. Run `flowfabric migrate` as a user who "
                 "may load functions, then try again."
             )

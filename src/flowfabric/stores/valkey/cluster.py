@@ -190,7 +190,8 @@ class Servers:
 def _not_a_cluster(reply: ReplyError, settings: Settings) -> errors.StoreError:
     if "cluster support disabled" in str(reply):
         return errors.StoreUnusable(
-            f"{settings.label} is not part of a cluster. Use a URL that begins with valkey:// or valkeys://."
+            f"{settings.label} is not part of a cluster. Use a URL that begins with {settings.product}:// or "
+            f"{settings.product}s://."
         )
     return server_error(reply, settings.label)
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 CLIENT_NAME: Final = "flowfabric"
 _OPTIONAL: Final[tuple[Command, ...]] = (("CLIENT", "SETNAME", CLIENT_NAME), ("CLIENT", "CAPA", "redirect"))
-"""The commands that a data server may deny or lack, as hosted services do.
+"""The commands that a data server may deny or lack, as Redis and hosted services do.
 
 The second asks the server to redirect reads, instead of returning stale data, if it is demoted to a replica.
 """
@@ -110,6 +110,7 @@ async def _handshake(connection: Connection, settings: Settings) -> None:
         commands.append(("SELECT", settings.database))
     optional = _OPTIONAL if settings.primary is None else ()
     *replies, info = await connection.send([*commands, *optional, ("INFO", "server")])
+    connection.redirects_reads = bool(optional) and not isinstance(replies[-1], ReplyError)
     # Other errors of the optional commands, such as NOAUTH, concern the whole connection.
     replies[len(commands) :] = [
         reply for reply in replies[len(commands) :] if not str(reply).startswith((NOT_ALLOWED, "ERR"))

@@ -73,6 +73,8 @@ class Connection(asyncio.Protocol):
         self._received_at = 0.0
         self._retired = False
         self.closed = False
+        self.redirects_reads = False
+        """Whether the server has agreed to refuse reads if it is demoted to a replica."""
 
     @property
     def is_idle(self) -> bool:

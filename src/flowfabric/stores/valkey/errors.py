@@ -25,7 +25,7 @@ _TRY_AGAIN: Final = (
 _ERRORS_BY_CODE: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
     "OOM": (errors.StoreFull, "The server's memory is full. Raise maxmemory or delete runs that have ended."),
     "MISCONF": (errors.StoreFull, "The server cannot write to its disk. Free up disk space, then try again."),
-    "READONLY": (errors.StoreUnreachable, _TRY_AGAIN),
+    "READONLY": (errors.StoreUnreachable, f"It is a replica. {_TRY_AGAIN}"),
     "LOADING": (errors.StoreUnreachable, _TRY_AGAIN),
     "MASTERDOWN": (errors.StoreUnreachable, _TRY_AGAIN),
     "NOREPLICAS": (errors.StoreUnreachable, _TRY_AGAIN),
@@ -47,9 +47,9 @@ _ERRORS_BY_CODE: Final[dict[str, tuple[type[errors.StoreError], str]]] = {
     "WRONGPASS": (errors.StoreUnusable, "Check user and password."),
     "NOPERM": (
         errors.StoreUnusable,
-        "Grant the Valkey user access to the commands and keys that the store needs.",
+        "Grant the user access to the commands and keys that the store needs.",
     ),
-    "NOPROTO": (errors.StoreUnusable, "Valkey 8 or newer is needed."),
+    "NOPROTO": (errors.StoreUnusable, "Valkey 8 or Redis 7, or a newer version, is needed."),
     "WRONGTYPE": (errors.StoreCorrupt, "Another program has written to the store's keys. Restore a backup."),
     "FFORDER": (
         errors.StoreCorrupt,
@@ -77,11 +77,17 @@ _ERRORS_BY_PHRASE: Final[tuple[tuple[str, type[errors.StoreError], str], ...]] =
         errors.StoreUnusable,
         "A cluster has only database 0. Remove the database number from the URL.",
     ),
+    (
+        "The user executing the script",  # Redis 7.0 does not name the command.
+        errors.StoreUnusable,
+        "The user may not run a command of the store's functions. ACL LOG on the server names it.",
+    ),
     ("unknown command", errors.StoreUnusable, "A required command is disabled."),
 )
 """The error type and advice for replies with the generic ``ERR`` code, by a phrase in their message."""
 _DENIED_COMMAND: Final = re.compile(
-    r"(?:NOPERM|ERR ACL failure in script:) User \S+ has no permissions to run the '([\w|-]+)' command"
+    r"(?:NOPERM|ERR ACL failure in script:) (?:User \S+|this user) has no permissions to run the "
+    r"'([\w|-]+)' command"
 )
 _UNKNOWN_COMMAND: Final = re.compile(r"ERR unknown ((?:sub)?command) ['`]([\w-]+)", re.IGNORECASE)
 
@@ -97,9 +103,11 @@ def server_error(reply: ReplyError, label: str) -> errors.StoreError:
     error_type, advice = _ERRORS_BY_CODE.get(code) or _match_phrase(str(reply))
     if denied := _DENIED_COMMAND.match(str(reply)):
         command = denied[1].upper().replace("|", " ")
-        advice = f"The Valkey user may not run {command}. Add +{denied[1]} to its ACL rules."
+        advice = f"The user may not run {command}. Add +{denied[1]} to its ACL rules."
     elif unknown := _UNKNOWN_COMMAND.match(str(reply)):
         advice = f"The store needs the {unknown[1]} {unknown[2].upper()}. Enable it on the server."
+        if unknown[2].upper() in ("FUNCTION", "FCALL", "FCALL_RO"):
+            advice += " A service without functions, such as ElastiCache Serverless, cannot hold a store."
     return error_type(f"{label} answered {code}. {advice}")
 
 

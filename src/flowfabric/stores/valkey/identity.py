@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.valkey.settings import Settings
 
 VERSION_MIN: Final = 8
+REDIS_VERSION_MIN: Final = 7
 
 
 def info_fields(replies: Iterable[bytes]) -> dict[str, str]:
@@ -27,35 +28,39 @@ def require_kind(label: str, fields: Mapping[str, str], settings: Settings) -> N
     """Validate the kind and version of a server, given its ``INFO server`` fields.
 
     Raises:
-        StoreUnusable: the server is not Valkey or is too old, or it is a Sentinel where a data server is
-            expected, or the reverse.
+        StoreUnusable: the server is neither Valkey nor Redis or is too old, or it is a Sentinel where a data
+            server is expected, or the reverse.
     """
-    is_sentinel = fields["server_mode"] == "sentinel"
+    is_sentinel, scheme = fields["server_mode"] == "sentinel", settings.product
     if settings.primary is not None:
         if not is_sentinel:
             raise errors.StoreUnusable(
                 f"{label} is a data server, not a Sentinel. Put the Sentinels' addresses in the URL (their "
-                "usual port is 26379), or use a URL that begins with valkey:// or valkeys://."
+                f"usual port is 26379), or use a URL that begins with {scheme}:// or {scheme}s://."
             )
         return
     if is_sentinel:
         raise errors.StoreUnusable(
             f"{label} is a Sentinel, not a data server. Use a URL such as "
-            "valkey+sentinel://host:26379?primary=name."
+            f"{scheme}+sentinel://host:26379?primary=name."
         )
-    version = fields.get("valkey_version")
-    if not version:
-        runs = f": it runs Redis {fields['redis_version'][:20]}" if "redis_version" in fields else ""
+    # Valkey also reports the version of Redis from which it was forked.
+    if version := fields.get("valkey_version"):
+        name, least = "Valkey", VERSION_MIN
+    elif version := fields.get("redis_version"):
+        name, least = "Redis", REDIS_VERSION_MIN
+    else:
         raise errors.StoreUnusable(
-            f"{label} is not a Valkey server{runs}. Valkey {VERSION_MIN} or newer is needed."
+            f"{label} is not a Valkey server or a Redis server. Valkey {VERSION_MIN} or Redis "
+            f"{REDIS_VERSION_MIN}, or a newer version, is needed."
         )
     major = version.partition(".")[0]
     if not (major.isascii() and major.isdigit() and len(major) < 10):  # noqa: PLR2004 - no version is longer
         raise errors.StoreUnusable(
-            f"{label} reports the Valkey version {version[:20]!r}, which is not a number. "
-            f"Valkey {VERSION_MIN} or newer is needed."
+            f"{label} reports the {name} version {version[:20]!r}, which is not a number. "
+            f"{name} {least} or newer is needed."
         )
-    if int(major) < VERSION_MIN:
+    if int(major) < least:
         raise errors.StoreUnusable(
-            f"{label} runs Valkey {version}; {VERSION_MIN} or newer is needed. Upgrade the server."
+            f"{label} runs {name} {version[:20]}; {least} or newer is needed. Upgrade the server."
         )

@@ -8,6 +8,7 @@ its own functions, and loading a library is idempotent.
 from __future__ import annotations
 
 import hashlib
+import re
 from functools import cache
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
@@ -60,4 +61,7 @@ def library() -> Library:
         f"    function_name = 'ff_' .. name .. '_{digest}', callback = callback, flags = flags}}\n"
         "end\n"
     )
-    return Library(digest=digest, source=f"#!lua name=flowfabric_{digest}\n{register}\n{body}")
+    # Both servers know the Lua API as `redis`. Renaming it in the files would change the digest, and so make
+    # every deployment load the same functions again.
+    code = re.sub(r"\bserver\.(?=p?call|error_reply|register_function)", "redis.", f"{register}\n{body}")
+    return Library(digest=digest, source=f"#!lua name=flowfabric_{digest}\n{code}")

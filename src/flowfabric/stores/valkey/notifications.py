@@ -2,7 +2,7 @@
 
 The Lua function that applies a commit also publishes a notice. Notices are lost if the dedicated subscriber
 connection drops, so ``wait`` also compares the commit counter with the notices. A subscriber that
-repeatedly misses notices is replaced. While the server refuses its login, the counter is polled.
+repeatedly misses notices is replaced. While the server refuses a subscriber, the counter is polled.
 """
 
 from __future__ import annotations
@@ -121,6 +121,9 @@ class ChangeListener:
             self._listener = await self._client.listen(
                 self._home.slot, settings.channel, self._on_message, self.notices.mark_lost
             )
+        except errors.StoreFull:
+            # A full Redis refuses SUBSCRIBE, but its accepted runs must still end.
+            self._polling_until = time.monotonic() + SHARING_S
         except OSError as error:
             raise connection_error(error, settings.label) from error
 

@@ -63,9 +63,9 @@ async def attest(client: Client, required_level: str) -> Durability:
     """Read the settings of every primary and return the lowest durability level among them.
 
     Raises:
-        StoreUnusable: a server is not Valkey, is too old, evicts keys, has too few replicas, or provides less
-            than the required level; it is a cluster node but the URL is not a cluster URL; or it hides its
-            settings and the URL states no level.
+        StoreUnusable: a server is of another kind, is too old, evicts keys, has too few replicas, or provides
+            less than the required level; it is a cluster node but the URL is not a cluster URL; or it hides
+            its settings and the URL states no level.
         StoreUnreachable: a server is a replica.
     """
     stated = client.settings.durability
@@ -83,6 +83,8 @@ async def attest(client: Client, required_level: str) -> Durability:
             f"settings, or accept the lower level with ?durability={level}."
         )
     settings = {name: lowest[name] for name in (*_INFO_FIELDS, *_CONFIG_FIELDS)}
+    if not lowest["valkey_version"]:
+        settings["redis_version"] = lowest["redis_version"]
     settings |= {"primaries": str(len(servers)), "replicas_awaited": str(client.settings.replicas)}
     return Durability(level=level, store="valkey", settings=settings)
 
@@ -92,14 +94,14 @@ def warn_of_risks(settings: Settings, version: str) -> None:
 
     Args:
         settings: the connection settings.
-        version: the server's Valkey version.
+        version: the server's Valkey version, which is empty for Redis.
     """
     if settings.socket is None and not settings.tls and not is_loopback(settings.host):
         warn(
             _logger,
             Code.TRAFFIC_UNENCRYPTED,
             f"traffic to {settings.label}, passwords included, can be intercepted",
-            "Use valkeys:// and TLS",
+            f"Use {settings.product}s:// and TLS",
         )
     numbers = tuple(int(part) for part in version.split(".") if part.isascii() and part.isdigit())
     patched = next((least for least in PATCHED if least[:2] == numbers[:2]), numbers)
@@ -139,7 +141,8 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
     require_kind(label, fields, msgspec.structs.replace(settings, primary=None))
     if fields["server_mode"] == "cluster" and not settings.cluster:
         raise errors.StoreUnusable(
-            f"{label} is part of a cluster. Use a URL that begins with valkey+cluster:// or valkeys+cluster://."
+            f"{label} is part of a cluster. Use a URL that begins with {settings.product}+cluster:// or "
+            f"{settings.product}s+cluster://."
         )
     if fields["role"] != "master":
         raise errors.StoreUnreachable(f"{label} is read-only: it is a replica. Connect to the primary.")
@@ -155,7 +158,7 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
         )
     if settings.durability is None and _hides_durability(fields):
         raise errors.StoreUnusable(
-            f"{label} does not allow reading its settings, so its durability is unknown. Allow the Valkey "
+            f"{label} does not allow reading its settings, so its durability is unknown. Allow the "
             "user to run CONFIG GET, or state the server's durability level in the URL, as in "
             "?durability=D1."
         )
@@ -352,7 +355,7 @@ async def _migrations(settings: Settings, *, apply: bool) -> tuple[str, ...]:
             if not str(error.__cause__).startswith(NOT_ALLOWED):
                 raise
             _logger.warning(
-                "this Valkey user may not read the store %s, so its format is neither checked nor upgraded. "
+                "this user may not read the store %s, so its format is neither checked nor upgraded. "
                 "The first worker or server upgrades it, or `flowfabric migrate` as their user.",
                 settings.label,
             )

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric import errors
 from flowfabric.stores.connection_faults import (
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 Address = tuple[str, int]
 R = TypeVar("R")
+
+_ABOUT_THE_SERVER: Final = ("INFO", "CONFIG", "FUNCTION")
 
 
 class Use(Enum):
@@ -83,7 +85,10 @@ class Server:
         try:
             if connection is None:
                 connection, is_reused = await self._connect_or_share(use)
-            replies = await connection.send(commands)
+            if self._could_be_outdated(connection, commands, use):
+                replies = await self._read_from_primary(connection, commands)
+            else:
+                replies = await connection.send(commands)
         except OSError as cause:
             self.has_failed = True
             error = connection_error(cause, self.settings.label)
@@ -102,6 +107,21 @@ class Server:
             # new primary, but only a new connection would reach that primary.
             self.close()
         return replies
+
+    def _could_be_outdated(self, connection: Connection, commands: Sequence[Command], use: Use) -> bool:
+        """Return whether a server that was demoted to a replica would still answer these reads."""
+        if connection.redirects_reads or use is not Use.READING:
+            return False
+        is_single = not self.settings.cluster and self.settings.primary is None
+        return is_single and any(command[0] not in _ABOUT_THE_SERVER for command in commands)
+
+    async def _read_from_primary(self, connection: Connection, commands: Sequence[Command]) -> list[Any]:
+        """Pipeline reads, followed by a write without effect. If a replica refuses that, the reads fail too.
+
+        ``ROLE`` would need a further permission, which hosted services may not grant.
+        """
+        *replies, write = await connection.send([*commands, ("DEL", f"{{{self.settings.prefix}:none}}")])
+        return [write] * len(replies) if denies_writes(write) else replies
 
     async def _connect_or_share(self, use: Use) -> tuple[Connection, bool]:
         """Return a new connection and False, or the other one and True if the server refuses logins."""

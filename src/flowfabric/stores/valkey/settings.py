@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -15,6 +15,8 @@ CLUSTER_SHARDS: Final = 16
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The connection and durability settings of a Valkey store."""
 
+    product: str = "valkey"
+    """The name with which the URL's scheme begins, for messages. Either name reaches either server."""
     host: str = "localhost"
     port: int = PORT
     socket: str | None = None
@@ -54,7 +56,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def label(self) -> str:
         """The server, database and prefix as shown in error messages, without user or password."""
         kind = "+cluster" if self.cluster else "" if self.primary is None else "+sentinel"
-        scheme = f"valkey{'s' if self.tls else ''}{kind}"
+        scheme = f"{self.product}{'s' if self.tls else ''}{kind}"
         host = f"[{self.host}]" if ":" in self.host else self.host
         where = self.socket or f"{host}:{self.port}"
         return f"{scheme}://{where}/{self.database} (prefix {self.prefix})"
