@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
-from flowfabric.util.addresses import scheme_only, split_url, unknown_option
+from flowfabric.util.addresses import scheme_of, scheme_only, split_url, unknown_option
 from flowfabric.util.extras import install_advice
 
 if TYPE_CHECKING:
@@ -77,6 +77,7 @@ DURABILITY_LEVELS: Final = ("D0", "D1", "D2")
 _IDENTIFYING_OPTIONS: Final = ("database", "dbname", "host", "port", "prefix", "primary", "schema", "socket")
 """The URL options that identify a store, as opposed to configuring the connection."""
 
+_POSTGRES_FORM: Final = "postgresql://user:password@host:5432/database"
 _PREFIX: Final = re.compile(r"[a-z][a-z0-9_]{0,47}")
 _SCHEMA: Final = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,47}")
 
@@ -110,7 +111,11 @@ def store_for(url: str, *, upgrade: bool = True) -> Store:
         StoreUnusable: the store's driver is not installed.
     """
     upgrade = upgrade and not _readers
-    scheme, separator, rest = url.partition("://")
+    scheme, (_, separator, rest) = scheme_of(url), url.partition("://")
+    if url.startswith("jdbc:"):
+        raise _invalid_url(url, f"a JDBC URL cannot be used; write {_POSTGRES_FORM}")
+    if re.match(r"\s*(host|hostaddr|port|dbname|user|password|sslmode)\s*=", url, re.IGNORECASE):
+        raise _invalid_url(url, f"a list of keywords cannot be used; write {_POSTGRES_FORM}")
     if not separator:
         raise _invalid_url(url, "must look like sqlite:///work.db")
     if scheme == "memory":
@@ -163,7 +168,7 @@ def is_in_memory(url: str) -> bool:
     >>> is_in_memory("memory://"), is_in_memory("sqlite:///work.db")
     (True, False)
     """
-    scheme, _, rest = url.partition("://")
+    scheme, rest = scheme_of(url), url.partition("://")[2]
     return scheme == "memory" or (scheme == "sqlite" and rest.partition("?")[0].removeprefix("/") == MEMORY)
 
 
@@ -175,7 +180,7 @@ def address_of(url: str) -> str:
     """
     parts = split_url(url)
     query = urlencode([pair for pair in parse_qsl(parts.query) if pair[0] in _IDENTIFYING_OPTIONS], safe="/")
-    address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+    address = f"{scheme_of(url)}://{parts.netloc.rpartition('@')[2]}{parts.path}"
     return f"{address}?{query}" if query else address
 
 
@@ -289,7 +294,7 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
     target = shlex.quote(file)
     parts = split_url(url)
     host = parts.netloc.rpartition("@")[2]
-    if parts.scheme in POSTGRES_SCHEMES:
+    if scheme_of(url) in POSTGRES_SCHEMES:
         user = f"{parts.username}@" if parts.username else ""
         schema = cast("PostgresStore", store).settings.schema
         database = shlex.quote(f"postgresql://{user}{host}{parts.path}")

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, quote, urlencode
 
 from flowfabric.errors import StoreError, StoreUnusable
 from flowfabric.stores.urls import POSTGRES_SCHEMES, is_in_memory, is_server, store_for
-from flowfabric.util.addresses import scheme_only
+from flowfabric.util.addresses import scheme_of, scheme_only
 
 
 @asynccontextmanager
@@ -32,7 +32,7 @@ async def scratch_url(url: str) -> AsyncIterator[str]:
         )
     store: Any = store_for(url)
     address, _, query = url.partition("?")
-    scheme = address.partition("://")[0]
+    scheme = scheme_of(url)
     if is_in_memory(url):
         yield url
     elif scheme == "sqlite":

@@ -44,6 +44,18 @@ def split_url(url: str) -> SplitResult:
         raise ValueError("the host is malformed, or the user or password is not percent-encoded") from None
 
 
+def scheme_of(url: str) -> str:
+    """Return a URL's scheme, with other libraries' spellings of PostgreSQL and SQLite replaced by ours.
+
+    >>> scheme_of("postgresql+asyncpg://db"), scheme_of("postgis://db"), scheme_of("redis+cluster://db")
+    ('postgresql', 'postgresql', 'redis+cluster')
+    """
+    scheme = url.partition("://")[0]
+    if re.fullmatch(r"(postgresql|postgres|postgis)\+(psycopg2?|asyncpg)|postgis", scheme):
+        return "postgresql"
+    return "sqlite" if scheme in ("sqlite+pysqlite", "sqlite+aiosqlite") else scheme
+
+
 def scheme_only(url: str) -> str:
     """Return a refused URL's scheme for an error message. Any other part could contain a password.
 

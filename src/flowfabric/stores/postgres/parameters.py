@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from flowfabric.stores.keepalive import Keepalive
-from flowfabric.util.addresses import split_url, unknown_option
+from flowfabric.util.addresses import scheme_of, split_url, unknown_option
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -121,7 +121,7 @@ def link_of(url: str, environment: Mapping[str, str]) -> Link:
         ValueError: a parameter is invalid or unsupported. The message never includes its value.
     """
     parts = split_url(url)
-    if parts.scheme not in ("postgresql", "postgres"):
+    if scheme_of(url) not in ("postgresql", "postgres"):
         raise ValueError("the scheme must be postgresql")
     login, _, hosts = parts.netloc.rpartition("@")
     user, _, password = login.partition(":")
