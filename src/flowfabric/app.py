@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from flowfabric.observability.metrics import Metrics
     from flowfabric.observability.tracing import Tracing
     from flowfabric.stores.base import Store
+    from flowfabric.stores.passwords import PasswordFunction
     from flowfabric.worker import Worker
 
 P = ParamSpec("P")
@@ -102,6 +103,8 @@ class FlowFabric(HandlerRegistry):
             ``FF_FAILED_RETENTION``, then to an explicitly configured retention, then to 30 days.
         layers: middleware around the engine, innermost first; see ``flowfabric.engine.layers``.
         token: the API token, used when the URL points to a server. Defaults to ``FF_TOKEN``.
+        password: a sync or async function that returns the store's password, and is called at each login.
+            Ignored if the URL points to SQLite or a server.
         metrics: the collector of this process's metrics; see ``flowfabric.observability.metrics``.
         tracing: the tracer of this process's operations; see ``flowfabric.observability.tracing``.
         store: a store object to use instead of a URL, for tests.
@@ -135,6 +138,7 @@ class FlowFabric(HandlerRegistry):
         failed_retention: timedelta | float | None = None,
         layers: Iterable[Layer] = (),
         token: str | None = None,
+        password: PasswordFunction | None = None,
         metrics: Metrics | None = None,
         tracing: Tracing | None = None,
         store: Store | None = None,
@@ -184,6 +188,9 @@ class FlowFabric(HandlerRegistry):
             self._codecs = Codecs(codec)
         self._layers: tuple[Layer, ...] = tuple(layers) if self._codecs is None else (*layers, self._codecs)
         self._token = token
+        if not (password is None or callable(password)):
+            raise refusal("password", type(password), "a function; put a fixed password into the URL")
+        self._password = password
         self.dependency_overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
         self._on_start: list[Callable[[], object]] = []
         self._declarations = StartDeclarations()
@@ -300,6 +307,7 @@ class FlowFabric(HandlerRegistry):
                 self.url,
                 self._store,
                 token=self._token,
+                password=self._password,
                 namespace=self.namespace,
                 layers=self._layers,
                 metrics=self.metrics,
@@ -952,7 +960,7 @@ class FlowFabric(HandlerRegistry):
     @asynccontextmanager
     async def _open_second_engine(self) -> AsyncIterator[AnyEngine]:
         """Open a second engine on the same store, for use in another event loop."""
-        twin = FlowFabric(self.url, namespace=self.namespace, token=self._token)
+        twin = FlowFabric(self.url, namespace=self.namespace, token=self._token, password=self._password)
         await twin.start(scanners=False)
         try:
             yield twin.engine

@@ -27,8 +27,9 @@ def assert_hidden(error):
 @pytest.mark.parametrize(
     ("use", "template"),
     [
-        (store_for, "rediss://app:{}@127.0.0.9/0"),
-        (store_for, "postgresql+asyncpg://app:{}@127.0.0.9/0"),
+        (store_for, "amqps://app:{}@127.0.0.9/0"),
+        (store_for, "postgresql+pg8000://app:{}@127.0.0.9/0"),
+        (store_for, "jdbc:postgresql://127.0.0.9/work?user=app&password={}"),
         (store_for, "app:{}://@127.0.0.9/0"),
         (store_for, "host=127.0.0.9 password={}"),
         (store_for, "sqlite://app:{}@127.0.0.9/0"),

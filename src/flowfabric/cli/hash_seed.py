@@ -155,6 +155,7 @@ async def _seed_of(app: FlowFabric, offer: int | None) -> int | None:
         app.url,
         None,
         token=token,
+        password=app._password,  # noqa: SLF001
         namespace=app.namespace,
         layers=(),
         metrics=None,

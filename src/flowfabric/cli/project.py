@@ -83,6 +83,7 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     if "app" in given:
         arguments.app = name
     given.setdefault("url", app.url)
+    arguments.password_function = app._password  # noqa: SLF001
     given.setdefault("namespace", app.namespace)
 
     # These go through the environment, which the worker process of `dev` inherits.

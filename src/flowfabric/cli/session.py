@@ -23,9 +23,11 @@ if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 
+    from flowfabric.app import FlowFabric
     from flowfabric.contracts.base import Command
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.engine.layers import Layer
+    from flowfabric.stores.passwords import PasswordFunction
 
 log = logging.getLogger("flowfabric.cli")
 
@@ -85,7 +87,7 @@ async def open_engine(
                 new_file = missing_file(arguments.url)
             else:
                 require_store(arguments.url)
-            store = store_for(arguments.url, upgrade=arguments.writes)
+            store = store_for(arguments.url, upgrade=arguments.writes, password=password_of(arguments))
             engine = Engine(store, namespace=namespace, actor=user_name(), layers=layers)
     await engine.start()
     try:
@@ -93,6 +95,17 @@ async def open_engine(
         yield engine
     finally:
         await engine.stop()
+
+
+def use_store_of(app: FlowFabric, arguments: Namespace) -> None:
+    """Let a subcommand log in as an app does, to the app's store unless ``--url`` names another."""
+    arguments.url = arguments.url_given or app.url
+    arguments.password_function = app._password  # noqa: SLF001
+
+
+def password_of(arguments: Namespace) -> PasswordFunction | None:
+    """Return the password function of the subcommand's app, if it has both."""
+    return vars(arguments).get("password_function")
 
 
 def note_new_store(file: str | None) -> None:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.observability.metrics import Metrics
     from flowfabric.observability.tracing import Tracing
     from flowfabric.stores.base import Store
+    from flowfabric.stores.passwords import PasswordFunction
 
 FIRST_KID: Final = "k1"
 
@@ -49,6 +50,7 @@ async def open_engine(
     metrics: Metrics | None,
     tracing: Tracing | None,
     hash_seed: int | None = None,
+    password: PasswordFunction | None = None,
 ) -> AnyEngine:
     """Create and start an app's engine. The arguments are the same as for ``FlowFabric``.
 
@@ -69,7 +71,8 @@ async def open_engine(
     if is_remote:
         engine = server_engine(url, token, namespace=namespace, layers=layers, tracing=tracing)
     else:
-        engine = Engine(store or store_for(url), namespace=namespace, layers=layers, observer=metrics)
+        store = store or store_for(url, password=password)
+        engine = Engine(store, namespace=namespace, layers=layers, observer=metrics)
     durability = await engine.start()
     if tracing is not None:
         tracing.backend = durability.store

@@ -24,6 +24,19 @@ def mark_refused_login(error: errors.StoreError) -> None:
         error.details["refused"] = "login"
 
 
+def mark_missing_password(error: errors.StoreError) -> errors.StoreError:
+    """Mark and return the error of a login whose password could not be fetched."""
+    error.details["missing"] = "password"
+    return error
+
+
+def has_failed_login(error: BaseException) -> bool:
+    """Return whether a login was refused or lacked its password. Open connections may still work."""
+    return isinstance(error, errors.StoreError) and (
+        is_refused_login(error) or error.details.get("missing") == "password"
+    )
+
+
 def is_refused_login(error: BaseException) -> bool:
     """Return whether a call failed because the server refuses this process's logins."""
     return isinstance(error, errors.StoreError) and error.details.get("refused") == "login"
@@ -35,7 +48,8 @@ def warn_of_refused_login(error: errors.StoreError) -> None:
         _logger,
         Code.LOGIN_REFUSED,
         f"a further login was refused, so calls share the open connections: {error}",
-        "If the password has changed, restart this process with the new one before those connections end",
+        "If the password has changed, restart this process with the new one before those connections end, or "
+        "let password_file or the password function supply it",
         # One warning is enough, whichever server of a cluster refuses and whichever handler is calling.
         place="login",
         handler="*",

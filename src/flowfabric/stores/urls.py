@@ -25,6 +25,8 @@ Valkey, ``valkey://user:password@host:6379/0``, and Redis, with ``redis`` for ``
 - ``valkey+cluster://host:6379`` connects to a cluster through any node; ``?seeds=other:6379`` adds nodes.
 - ``valkey+sentinel://user:password@host:26379/0?primary=name`` finds the named primary through Sentinel.
   ``?seeds=`` adds Sentinels, and ``?sentinel_password=`` sets their password.
+
+On both, ``?password_file=`` names a file that is read at each login.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from flowfabric.stores.base import Borrowed, Store
+    from flowfabric.stores.passwords import PasswordFunction, PasswordSource
     from flowfabric.stores.postgres import PostgresStore
     from flowfabric.stores.postgres.schema import Migration as PostgresMigration
     from flowfabric.stores.sqlite.schema import Migration as SqliteMigration
@@ -53,23 +56,18 @@ if TYPE_CHECKING:
 MEMORY: Final = ":memory:"
 POSTGRES_SCHEMES: Final = ("postgresql", "postgres")
 POSTGRES_OPTIONS: Final = (
-    "connections", "direct_url", "durability", "listen", "pooler", "schema", "timeout_ms",
+    "connections", "direct_url", "durability", "listen", "password_file", "pooler", "schema", "timeout_ms",
 )  # fmt: skip
 """FlowFabric's own PostgreSQL URL options. The libpq options are in ``stores/postgres/parameters.py``."""
 _PRISMA_OPTIONS: Final = {"connection_limit": "connections", "pgbouncer": "pooler"}
 """Prisma's names for FlowFabric's URL options. Hosted services include these names in their URLs."""
 
-VALKEY_SCHEMES: Final = (
-    "valkey",
-    "valkeys",
-    "valkey+cluster",
-    "valkeys+cluster",
-    "valkey+sentinel",
-    "valkeys+sentinel",
+VALKEY_SCHEMES: Final = tuple(
+    name + kind for name in ("valkey", "valkeys", "redis", "rediss") for kind in ("", "+cluster", "+sentinel")
 )
 VALKEY_OPTIONS: Final = (
-    "ca_file", "cert_file", "durability", "key_file", "prefix", "replicas", "seeds", "shards", "socket",
-    "timeout_ms",
+    "ca_file", "cert_file", "durability", "key_file", "password_file", "prefix", "replicas", "seeds",
+    "shards", "socket", "timeout_ms",
 )  # fmt: skip
 SENTINEL_OPTIONS: Final = ("primary", "sentinel_password", "sentinel_username")
 DURABILITY_LEVELS: Final = ("D0", "D1", "D2")
@@ -98,13 +96,14 @@ def without_upgrades() -> Iterator[None]:
         _readers.remove(reader)
 
 
-def store_for(url: str, *, upgrade: bool = True) -> Store:
+def store_for(url: str, *, upgrade: bool = True, password: PasswordFunction | None = None) -> Store:
     """Create the store for a URL, without opening it.
 
     Args:
         url: the store's URL.
         upgrade: whether opening a store of an earlier format upgrades it, which cannot be undone. If not, a
             store of formats 3 to 5 can only be read, and earlier ones are refused.
+        password: returns the password at each login. Stores without a login ignore it.
 
     Raises:
         InvalidInput: the URL is not a valid store URL, or has an unknown option.
@@ -125,14 +124,10 @@ def store_for(url: str, *, upgrade: bool = True) -> Store:
     if scheme == "sqlite":
         return _sqlite_store(url, rest, upgrade=upgrade)
     if scheme in POSTGRES_SCHEMES:
-        return _postgres_store(url, upgrade=upgrade)
+        return _postgres_store(url, password, upgrade=upgrade)
     if scheme in VALKEY_SCHEMES:
-        return _valkey_store(url, upgrade=upgrade)
-    if scheme in ("redis", "rediss"):
-        raise _invalid_url(
-            url, "write valkey:// for redis://, and valkeys:// for rediss://; the server must be Valkey"
-        )
-    rule = "the scheme must be sqlite, postgresql, valkey or memory"
+        return _valkey_store(url, password, upgrade=upgrade)
+    rule = "the scheme must be sqlite, postgresql, valkey, redis or memory"
     raise _invalid_url(url, rule if is_server(url) else f"{rule}, or https for a server")
 
 
@@ -214,14 +209,14 @@ async def store_exists(url: str) -> bool:
     return await store_format(url) is not None
 
 
-async def store_format(url: str) -> int | None:
+async def store_format(url: str, password: PasswordFunction | None = None) -> int | None:
     """Return a store's format without opening it, or None if the store has not been created.
 
     Raises:
         InvalidInput: the URL is not a valid store URL.
         StoreError: the store cannot be read, or was written by a newer FlowFabric version.
     """
-    store, scheme = store_for(url), url.partition("://")[0]
+    store, scheme = store_for(url, password=password), scheme_of(url)
     if scheme in VALKEY_SCHEMES:
         from flowfabric.stores import valkey
 
@@ -241,24 +236,24 @@ async def store_format(url: str) -> int | None:
     return formats[max(applied)] if applied else None
 
 
-def pending_migrations(url: str) -> tuple[str, ...]:
+def pending_migrations(url: str, password: PasswordFunction | None = None) -> tuple[str, ...]:
     """Return the migrations that the store still needs, oldest first, without applying them."""
     require_store(url)
-    return _migrations(url, apply=False)
+    return _migrations(url, password, apply=False)
 
 
-def apply_migrations(url: str) -> tuple[str, ...]:
+def apply_migrations(url: str, password: PasswordFunction | None = None) -> tuple[str, ...]:
     """Apply the store's pending migrations and return their descriptions, oldest first."""
-    return _migrations(url, apply=True)
+    return _migrations(url, password, apply=True)
 
 
-def _migrations(url: str, *, apply: bool) -> tuple[str, ...]:
+def _migrations(url: str, password: PasswordFunction | None, *, apply: bool) -> tuple[str, ...]:
     """Describe the pending migrations, and apply them if ``apply`` is true.
 
     Raises:
         StoreError: the store cannot be read or written, or was written by a newer FlowFabric version.
     """
-    store, scheme = store_for(url), url.partition("://")[0]
+    store, scheme = store_for(url, password=password), scheme_of(url)
     migrations: Sequence[SqliteMigration | PostgresMigration] = ()
     if scheme in VALKEY_SCHEMES:
         from flowfabric.stores import valkey
@@ -345,7 +340,7 @@ def _sqlite_store(url: str, rest: str, *, upgrade: bool) -> Store:
     return SqliteStore(path, synchronous=level, required_level=options.get("durability"), upgrade=upgrade)
 
 
-def _postgres_store(url: str, *, upgrade: bool) -> Store:
+def _postgres_store(url: str, password: PasswordFunction | None, *, upgrade: bool) -> Store:
     try:
         from flowfabric.stores.postgres import PostgresStore
         from flowfabric.stores.postgres.parameters import PARAMETERS
@@ -375,6 +370,7 @@ def _postgres_store(url: str, *, upgrade: bool) -> Store:
         timeout_ms=_positive_int(url, options, "timeout_ms", 30_000),
         pooler=_on_or_off(url, options, "pooler", "off") if "pooler" in options else None,
         listen=_on_or_off(url, options, "listen", "on"),
+        password_source=_password_source(url, options, password),
         upgrade=upgrade,
     )
     # Parse the connection parameters now, so that an invalid parameter raises immediately.
@@ -382,7 +378,8 @@ def _postgres_store(url: str, *, upgrade: bool) -> Store:
     return store
 
 
-def _valkey_store(url: str, *, upgrade: bool) -> Store:
+def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool) -> Store:
+    product = _product_of(url)
     try:
         from flowfabric.stores.valkey import Settings, ValkeyStore
     except ModuleNotFoundError as missing:
@@ -413,6 +410,7 @@ def _valkey_store(url: str, *, upgrade: bool) -> Store:
             database=int(database),
             username=unquote(parts.username) if parts.username else None,
             password=None if parts.password is None else unquote(parts.password),
+            password_source=_password_source(url, options, password),
             cluster=parts.scheme.endswith("+cluster"),
             primary=options.get("primary"),
             sentinel_username=options.get("sentinel_username"),
@@ -430,6 +428,33 @@ def _valkey_store(url: str, *, upgrade: bool) -> Store:
         ),
         upgrade=upgrade,
     )
+
+
+def _password_source(
+    url: str, options: dict[str, str], function: PasswordFunction | None
+) -> PasswordSource | None:
+    """Return the source of a password that may change, and refuse a second password beside it."""
+    if function is None and "password_file" not in options:
+        return None
+    from flowfabric.stores.passwords import PasswordSource
+
+    given = {
+        "a password in the URL": split_url(url).password or options.get("password"),
+        "passfile": options.get("passfile"),
+        "password_file": "password_file" in options,
+        "the app's password function": function is not None,
+    }
+    if len(names := [name for name, value in given.items() if value]) > 1:
+        raise _invalid_url(url, f"give either {names[0]} or {names[1]}, but not both")
+    if function is not None:
+        return PasswordSource(function)
+    if not options["password_file"] or "\0" in options["password_file"]:
+        raise _invalid_url(url, "password_file must be a path, as in ?password_file=/run/secrets/store")
+    return PasswordSource.of_file(options["password_file"])
+
+
+def _product_of(url: str) -> str:
+    return "redis" if url.startswith("redis") else "valkey"
 
 
 def _server_url(url: str) -> SplitResult:

@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 
 from flowfabric.cli.exits import UsageError
 from flowfabric.cli.output import print_result
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.engine.blob_sweeps import sweep
 from flowfabric.engine.engine import Engine
@@ -25,7 +25,7 @@ def sweep_blobs(arguments: Namespace) -> int:
     codecs = app._codecs  # noqa: SLF001
     if codecs is None or codecs.offload is None:
         raise UsageError("The app has no blobs, because Offload is not among its codecs.")
-    arguments.url = arguments.url_given or app.url
+    use_store_of(app, arguments)
     return run(_sweep(codecs.offload, arguments))
 
 

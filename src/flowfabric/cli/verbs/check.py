@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli.exits import OK, REFUSED
 from flowfabric.cli.output import print_note, print_result, printable
-from flowfabric.cli.session import open_engine, pages, run
+from flowfabric.cli.session import open_engine, pages, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
@@ -37,7 +37,7 @@ def check(arguments: Namespace) -> int:
     """Run ``flowfabric check``. The app is not started, because starting it writes to the store."""
     with without_upgrades(), without_duties(until_exit=arguments.owns_process):
         app = load_app(arguments.app)
-        arguments.url = arguments.url_given or app.url
+        use_store_of(app, arguments)
         arguments.namespace = arguments.namespace_given or app.namespace
         return run(_check_all(app, arguments))
 

@@ -18,7 +18,7 @@ from flowfabric.cli.debugger import open_debugger
 from flowfabric.cli.exits import OK, REFUSED, USAGE, UsageError
 from flowfabric.cli.output import print_note, print_result, printable
 from flowfabric.cli.run_keys import run_with_key
-from flowfabric.cli.session import open_engine, run
+from flowfabric.cli.session import open_engine, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.states import state_word
 from flowfabric.engine.duties import without_duties
@@ -93,7 +93,7 @@ def debug(arguments: Namespace) -> int:
 
 
 async def _read(app: FlowFabric, arguments: Namespace) -> Recording:
-    arguments.url = arguments.url_given or app.url
+    use_store_of(app, arguments)
     arguments.namespace = arguments.namespace_given or app.namespace
     execution_id = arguments.execution_id or await run_with_key(arguments, "newest")
     async with open_engine(arguments) as engine:

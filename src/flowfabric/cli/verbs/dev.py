@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from flowfabric.server.settings import Settings
+    from flowfabric.stores.base import Store
 
 PORTS_TRIED: Final = 20
 
@@ -86,7 +87,8 @@ def dev(arguments: Namespace) -> int:
     if module is None:
         return REFUSED
     attribute = _name_of_app(module, attribute)
-    url = arguments.url_given or getattr(module, attribute).url
+    app = getattr(module, attribute)
+    url = arguments.url_given or app.url
     if is_server(url):
         raise UsageError(
             "the app's URL points to a server, but `dev` starts its own. Use --url to specify a store."
@@ -106,7 +108,8 @@ def dev(arguments: Namespace) -> int:
         worker = ReloadingWorker(folder, f"{module_name}:{attribute}", options, {**defaults, **os.environ})
         text = f"FlowFabric is running {worker.app} at {address}/ (Ctrl-C stops it)"
         announce = partial(print_result, arguments, {"started": {"address": f"{address}/"}}, text)
-        return run_until_stopped(_serve(url, settings, listener, worker, announce))
+        store = store_for(url, password=getattr(app, "_app", app)._password)  # noqa: SLF001
+        return run_until_stopped(_serve(store, settings, listener, worker, announce))
 
 
 def _locate(app: str) -> tuple[Path, str, str]:
@@ -157,7 +160,7 @@ def _listen(settings: Settings, tries: int) -> socket.socket:
 
 
 async def _serve(
-    url: str,
+    store: Store,
     settings: Settings,
     listener: socket.socket,
     worker: ReloadingWorker,
@@ -165,7 +168,7 @@ async def _serve(
 ) -> None:
     from flowfabric.server.runner import make_server
 
-    async with Engine(store_for(url)) as engine:
+    async with Engine(store) as engine:
         await seed_signing_key(engine)
         # Unless periods are stored, the server leaves old executions to the worker, which has the app's
         # retention settings.

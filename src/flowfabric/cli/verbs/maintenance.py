@@ -18,7 +18,7 @@ from flowfabric.cli.output import (
     print_result,
     table,
 )
-from flowfabric.cli.session import note_new_store, open_engine
+from flowfabric.cli.session import note_new_store, open_engine, password_of
 from flowfabric.errors import StoreUnusable
 from flowfabric.stores.urls import (
     apply_migrations,
@@ -69,9 +69,10 @@ async def run_audit(arguments: Namespace) -> int:
 
 def migrate(arguments: Namespace) -> int:
     """Run ``flowfabric migrate``."""
+    password = password_of(arguments)
     with invalid_as_usage():
         new_file = missing_file(arguments.url)
-        migrations = pending_migrations(arguments.url) if arguments.check else apply_migrations(arguments.url)
+        migrations = (pending_migrations if arguments.check else apply_migrations)(arguments.url, password)
     note_new_store(new_file)
     status = "pending" if arguments.check else "applied"
     lines = [f"{status}: {name}" for name in migrations] or ["the schema is up to date"]
@@ -79,7 +80,7 @@ def migrate(arguments: Namespace) -> int:
     if arguments.check:
         # A Valkey user who only loads functions may not read the store, as the check above has warned.
         with suppress(StoreUnusable):
-            found = result["store_format"] = asyncio.run(store_format(arguments.url))
+            found = result["store_format"] = asyncio.run(store_format(arguments.url, password))
             lines.append(f"store format: {found or 'none, because the store is new'}")
     print_result(arguments, result, *lines)
     return REFUSED if arguments.check and migrations else OK

@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 
 from flowfabric.cli.exits import OK, invalid_as_usage, needing_extra
 from flowfabric.cli.output import print_json, print_note, print_result
-from flowfabric.cli.session import run_until_stopped, stop_on_signals
+from flowfabric.cli.session import password_of, run_until_stopped, stop_on_signals
 from flowfabric.cli.settings import warn_of_unread_variables
 from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.cli.verbs.retention import configured_retention_ms
@@ -92,7 +92,9 @@ async def _serve(arguments: Namespace, settings: Settings, server_duties: tuple[
     metrics = make_metrics() if settings.options.metrics or settings.metrics_listen else None
     tracing = make_tracing() if settings.traces else None
     layers = [instrument.layer for instrument in (metrics, tracing) if instrument is not None]
-    async with Engine(store_for(url), layers=layers, observer=metrics) as engine:
+    async with Engine(
+        store_for(url, password=password_of(arguments)), layers=layers, observer=metrics
+    ) as engine:
         await seed_signing_key(engine)
         if tracing is not None and engine.durability is not None:
             tracing.backend = engine.durability.store

@@ -24,6 +24,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.stores.connection_faults import (
     SHARING_S,
+    has_failed_login,
     is_idle_reset,
     is_refused_login,
     mark_idle_reset,
@@ -260,7 +261,7 @@ class Connections:
         if error is cause or is_refused_login(error):
             self._login_error = error
             self._login_retry_at = now + min(LOGIN_PAUSE_FACTOR * (now - began), LOGIN_PAUSE_S_MAX)
-        if self._demand.used_s and not error.retryable:
+        if self._demand.used_s and (has_failed_login(error) or not error.retryable):
             warn_of_refused_login(error)
         return error
 

@@ -52,6 +52,10 @@ async def connect(settings: Settings, url: str) -> Any:
         Exception: the driver's error for the last address, one of ``DRIVER_ERRORS``.
     """
     link = settings.link(url)
+    if settings.password_source is not None and "password" not in link.driver_parameters:
+        link.driver_parameters["password"] = await settings.password_source.fetch(
+            settings.label, settings.timeout_ms
+        )
     arguments, file = _driver_arguments(settings, link), PasswordFile(link.driver_parameters)
     *earlier, last = link.addresses or [(None, None)]
     try:

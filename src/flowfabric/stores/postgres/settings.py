@@ -11,6 +11,9 @@ from flowfabric import errors
 from flowfabric.stores.postgres.parameters import Link, link_of
 from flowfabric.util.addresses import scheme_only, split_url
 
+if TYPE_CHECKING:
+    from flowfabric.stores.passwords import PasswordSource
+
 CONNECTIONS_MAX: Final = 8
 TIMEOUT_MS: Final = 30_000
 
@@ -27,6 +30,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     pooler: bool | None = None
     """Whether ``url`` points to a pooler; None to detect this on the first connection."""
     listen: bool = True
+    password_source: PasswordSource | None = None
+    """Where to fetch the password at each login, for a URL that has none."""
 
     @property
     def label(self) -> str:

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Key
     from flowfabric.core.registry import Latest
     from flowfabric.stores.base import Commit, Durability
+    from flowfabric.stores.passwords import PasswordSource
 
 COMMITS_AT_ONCE: Final = 2
 """The number of commits to send concurrently.
@@ -114,6 +115,7 @@ class PostgresStore(PackedLog):
         timeout_ms: int = TIMEOUT_MS,
         pooler: bool | None = None,
         listen: bool = True,
+        password_source: PasswordSource | None = None,
         allow_clock_offset: bool = False,
         upgrade: bool = True,
         clock: StoreClock | None = None,
@@ -126,6 +128,7 @@ class PostgresStore(PackedLog):
             timeout_ms=timeout_ms,
             pooler=pooler,
             listen=listen,
+            password_source=password_source,
         )
         self.clock = clock or StoreClock()
         self.statistics = Statistics()

@@ -39,8 +39,11 @@ async def connect(
 
     Raises:
         OSError: the server is unreachable, or its certificate is not trusted.
-        StoreError: the server rejects the connection.
+        StoreError: the server rejects the connection, or the password cannot be fetched.
     """
+    password = settings.password
+    if settings.password_source is not None:
+        password = await settings.password_source.fetch(settings.label, settings.timeout_ms)
     try:
         async with asyncio.timeout(settings.timeout_ms / 1_000):
             connection = await _dial(settings, lambda: Connection(settings.timeout_ms, on_message, on_lost))
@@ -50,7 +53,7 @@ async def connect(
             f"port speaks TLS: the URL says it does{'' if settings.tls else ' not'}."
         ) from error
     try:
-        await _handshake(connection, settings)
+        await _handshake(connection, settings, password)
     except BaseException as error:
         connection.close()
         if isinstance(error, errors.StoreError):
@@ -96,16 +99,16 @@ def _tls(settings: Settings) -> ssl.SSLContext:
     return context
 
 
-async def _handshake(connection: Connection, settings: Settings) -> None:
+async def _handshake(connection: Connection, settings: Settings, password: str | None) -> None:
     """Log in, and check that the server is of the expected kind (a Valkey data server or a Sentinel).
 
     The kind is checked before any other error is raised, because errors from the wrong kind of server would
     hide the real cause.
     """
     commands: list[Command] = []
-    if settings.password is not None:
+    if password is not None:
         user = () if settings.username is None else (settings.username,)
-        commands.append(("AUTH", *user, settings.password))
+        commands.append(("AUTH", *user, password))
     if settings.database:
         commands.append(("SELECT", settings.database))
     optional = _OPTIONAL if settings.primary is None else ()

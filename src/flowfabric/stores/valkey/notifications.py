@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
-from flowfabric.stores.connection_faults import SHARING_S, is_refused_login, warn_of_refused_login
+from flowfabric.stores.connection_faults import SHARING_S, has_failed_login, warn_of_refused_login
 from flowfabric.stores.notifications import Notices
 from flowfabric.stores.valkey.errors import connection_error
 
@@ -105,8 +105,8 @@ class ChangeListener:
             return
         try:
             await self._listen()
-        except errors.StoreUnusable as error:
-            if not is_refused_login(error):
+        except errors.StoreError as error:
+            if not has_failed_login(error):
                 raise
             await self._read_commits()  # This fails too if no connection is left.
             self._polling_until = time.monotonic() + SHARING_S

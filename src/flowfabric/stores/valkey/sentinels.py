@@ -92,6 +92,7 @@ class Sentinels:
                     database=0,
                     username=settings.sentinel_username,
                     password=settings.sentinel_password,
+                    password_source=None,
                     timeout_ms=min(settings.timeout_ms, REPLY_MS_MAX),
                 )
             )

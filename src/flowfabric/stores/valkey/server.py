@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from flowfabric import errors
 from flowfabric.stores.connection_faults import (
     SHARING_S,
-    is_refused_login,
+    has_failed_login,
     mark_idle_reset,
     warn_of_refused_login,
 )
@@ -132,7 +132,7 @@ class Server:
             connection = await self._connections[use].connect()
         except (errors.StoreError, ConnectionResetError) as error:
             # A server with too many clients hangs up during the login.
-            is_refused = is_refused_login(error) or isinstance(error, ConnectionResetError)
+            is_refused = has_failed_login(error) or isinstance(error, ConnectionResetError)
             if not is_refused or (connection := other.current()) is None:
                 raise
             self._sharing_until = time.monotonic() + SHARING_S

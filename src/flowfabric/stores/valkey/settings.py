@@ -6,6 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+if TYPE_CHECKING:
+    from flowfabric.stores.passwords import PasswordSource
+
 TIMEOUT_MS: Final = 30_000
 PORT: Final = 6379
 CLUSTER_SHARDS: Final = 16
@@ -35,6 +38,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     database: int = 0
     username: str | None = None
     password: str | None = None
+    password_source: PasswordSource | None = None
+    """Where to fetch the password at each login, instead of ``password``."""
     tls: bool = False
     ca_file: str | None = None
     """The file of trusted certificate authorities. Defaults to the system's authorities."""
