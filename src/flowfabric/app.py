@@ -42,7 +42,7 @@ from flowfabric.contracts.declarations import DeclarationInfo
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.contracts.ids import DEFAULT_NAMESPACE, Name
 from flowfabric.contracts.lanes import SetLaneStateArgs
-from flowfabric.contracts.limits import FAILED_RETENTION_MS, RETENTION_MS, SAFE_INTEGER_MAX
+from flowfabric.contracts.limits import FAILED_RETENTION_MS, NAME_CHARS_MAX, RETENTION_MS, SAFE_INTEGER_MAX
 from flowfabric.contracts.retention import RetentionStatus, SetRetentionArgs, UnsetRetentionArgs
 from flowfabric.contracts.states import LaneState
 from flowfabric.contracts.tallies import ListKindsArgs
@@ -105,6 +105,8 @@ class FlowFabric(HandlerRegistry):
         token: the API token, used when the URL points to a server. Defaults to ``FF_TOKEN``.
         password: a sync or async function that returns the store's password, and is called at each login.
             Ignored if the URL points to SQLite or a server.
+        actor: the name under which the operator log records this program's actions, such as ``billing``.
+            Ignored, with a warning, if the URL points to a server, which records the token's name.
         metrics: the collector of this process's metrics; see ``flowfabric.observability.metrics``.
         tracing: the tracer of this process's operations; see ``flowfabric.observability.tracing``.
         store: a store object to use instead of a URL, for tests.
@@ -139,6 +141,7 @@ class FlowFabric(HandlerRegistry):
         layers: Iterable[Layer] = (),
         token: str | None = None,
         password: PasswordFunction | None = None,
+        actor: str | None = None,
         metrics: Metrics | None = None,
         tracing: Tracing | None = None,
         store: Store | None = None,
@@ -191,6 +194,7 @@ class FlowFabric(HandlerRegistry):
         if not (password is None or callable(password)):
             raise refusal("password", type(password), "a function; put a fixed password into the URL")
         self._password = password
+        self._actor = actor_of(actor)
         self.dependency_overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
         self._on_start: list[Callable[[], object]] = []
         self._declarations = StartDeclarations()
@@ -303,11 +307,19 @@ class FlowFabric(HandlerRegistry):
                     "reclaim_grace is ignored when the URL points to a server",
                     "Give the workers a longer lease_ttl_ms instead",
                 )
+            if self._actor and self._store is None and is_server(self.url):
+                warn(
+                    log,
+                    Code.SETTING_IGNORED,
+                    "actor is ignored when the URL points to a server",
+                    "Give the program a token with that name",
+                )
             return await open_engine(
                 self.url,
                 self._store,
                 token=self._token,
                 password=self._password,
+                actor=self._actor,
                 namespace=self.namespace,
                 layers=self._layers,
                 metrics=self.metrics,
@@ -499,7 +511,7 @@ class FlowFabric(HandlerRegistry):
         open_store = engine.store if isinstance(engine, Engine) else None
         store = open_store or self._store or store_for(self.url)
         core = TransactionCore(
-            borrow_store(store, connection), self._submissions, lambda: self.engine, self._codecs
+            borrow_store(store, connection), self._submissions, lambda: self.engine, self._codecs, self._actor
         )
         return Transaction(core) if core.is_awaited else SyncTransaction(core)
 
@@ -966,6 +978,15 @@ class FlowFabric(HandlerRegistry):
             yield twin.engine
         finally:
             await twin.stop()
+
+
+def actor_of(actor: object) -> str:
+    """Return the name for the operator log, which is empty if none was given."""
+    if actor is None:
+        return ""
+    if not (isinstance(actor, str) and actor.strip() and actor.isprintable()) or len(actor) > NAME_CHARS_MAX:
+        raise refusal("actor", actor, f"a name of 1 to {NAME_CHARS_MAX} printable characters")
+    return actor
 
 
 def retention_ms_of(retention: timedelta | float | None) -> int | None:

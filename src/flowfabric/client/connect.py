@@ -49,6 +49,7 @@ async def open_engine(
     layers: Iterable[Layer],
     metrics: Metrics | None,
     tracing: Tracing | None,
+    actor: str = "",
     hash_seed: int | None = None,
     password: PasswordFunction | None = None,
 ) -> AnyEngine:
@@ -72,7 +73,7 @@ async def open_engine(
         engine = server_engine(url, token, namespace=namespace, layers=layers, tracing=tracing)
     else:
         store = store or store_for(url, password=password)
-        engine = Engine(store, namespace=namespace, layers=layers, observer=metrics)
+        engine = Engine(store, namespace=namespace, layers=layers, observer=metrics, actor=actor)
     durability = await engine.start()
     if tracing is not None:
         tracing.backend = durability.store

@@ -53,6 +53,7 @@ class TransactionCore:
         submissions: the factory of commands and runs.
         engine: a function that returns the engine for the runs to use after the transaction has committed.
         codecs: the app's codecs.
+        actor: the app's name in the operator log.
     """
 
     def __init__(
@@ -61,12 +62,13 @@ class TransactionCore:
         submissions: Submissions,
         engine: Callable[[], AnyEngine],
         codecs: Codecs | None = None,
+        actor: str = "",
     ) -> None:
         self.is_awaited = store.is_awaited
         self._store = store
         self._submissions = submissions
         self._engine = engine
-        self._inline = InlineEngine(store, submissions.namespace, codecs)
+        self._inline = InlineEngine(store, submissions.namespace, codecs, actor)
 
     def before_each_call(self, prepare: Callable[[], Awaitable[None]]) -> None:
         """Await ``prepare`` before each call uses the connection, while no other call is using it."""

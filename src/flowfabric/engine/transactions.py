@@ -67,9 +67,12 @@ class InlineEngine:
         before_act: a function that prepares the transaction for each ``act()`` block, or refuses the block.
     """
 
-    def __init__(self, store: Borrowed, namespace: str, codecs: Codecs | None = None) -> None:
+    def __init__(
+        self, store: Borrowed, namespace: str, codecs: Codecs | None = None, actor: str = ""
+    ) -> None:
         self.store = store
         self._codecs = codecs
+        self._actor = actor
         self.namespace = namespace
         self.before_act: Callable[[], Awaitable[None]] | None = None
 
@@ -162,6 +165,7 @@ class InlineEngine:
         return Envelope(
             request_id=secrets.token_hex(16),
             namespace=self.namespace,
+            actor=self._actor,
             is_in_transaction=True,
             random=random.random(),  # noqa: S311 - jitter for retries, not cryptography
         )

@@ -223,6 +223,7 @@ class Simulation:
                 self.url,
                 store,
                 token=None,
+                actor=app._actor,
                 namespace=app.namespace,
                 layers=(*app._layers, self._activity.layer),
                 metrics=app.metrics,
