@@ -13,17 +13,19 @@ from flowfabric import errors
 from flowfabric.cli import main
 from flowfabric.client import exports
 from flowfabric.contracts.deletions import DeleteExecutionArgs
+from flowfabric.contracts.events import ReadOperatorLogArgs
 from flowfabric.contracts.executions import CancelExecutionArgs, SetExecutionTagsArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.states import PublicState
 from flowfabric.engine.engine import Engine
 from flowfabric.server import Role, ServerOptions, Service, entry_for
 from flowfabric.server.live.response import ABORT
+from flowfabric.server.routes import commands
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import Bed
 from flowfabric.testing.stores import RecordingStore
 from tests.server.live import Follower
-from tests.server.roles import client_of
+from tests.server.roles import client_of, role
 from tests.server.threaded import served_from_a_thread
 
 JSONL = exports.FORMATS["jsonl"]
@@ -173,6 +175,69 @@ def test_a_failed_download_is_neither_completed_nor_well_formed(second_read, cap
             parts.extend(response.iter_text())
     with pytest.raises(csv.Error):
         list(csv.reader(io.StringIO("".join(parts)), strict=True))
+
+
+class TestTheOperatorLog:
+    async def logged(self, engine, namespace=None):
+        page = await engine.execute(ReadOperatorLogArgs(), namespace=namespace)
+        return [action.event.data for action in page.actions if action.event.name == "exported"]
+
+    @pytest.mark.slow
+    async def test_a_download_is_logged_with_its_reader_filter_and_format(self, engine):
+        async with client_of(engine) as client:
+            headers = role("read") | {"FlowFabric-Namespace": "shop"}
+            await client.get("/v1/view/export?kind=k&format=csv", headers=headers)
+            await client.post("/ui/sign-in", data={"token": "submit"}, headers={"Origin": "http://server"})
+            await client.get("/ui/export?contains=Ada&reason=secret=hunter22")
+            assert (await client.get("/ui/log")).text.count("Exported runs") == 2
+        of_shop = {"actor": "read", "filter": '{"kind":"k"}', "format": "csv"}
+        of_all = {"actor": "submit", "filter": '{"reason":"secret=***","contains":"***"}', "format": "jsonl"}
+        assert await self.logged(engine) == [of_all, of_shop]
+        assert await self.logged(engine, "shop") == [of_shop]
+
+    async def test_a_request_that_exports_nothing_is_not_logged(self, client, engine):
+        assert (await client.head("/v1/view/export")).status_code == 200
+        assert (await client.get("/v1/view/export?since=never")).status_code == 400
+        assert await self.logged(engine) == []
+
+    @pytest.mark.central
+    @pytest.mark.parametrize("hangs", [False, True])
+    async def test_a_download_that_cannot_be_logged_succeeds(
+        self, client, engine, monkeypatch, caplog, hangs
+    ):
+        [execution_id], released = await submit(client, 1), asyncio.Event()
+
+        async def commit(*_):
+            if hangs:
+                await released.wait()
+            raise errors.StoreUnusable
+
+        monkeypatch.setattr(exports, "LOG_WAIT_S", 0.05 if hangs else 60)
+        monkeypatch.setattr(engine.store, "commit", commit)
+        try:
+            async with asyncio.timeout(20):
+                assert (await client.get("/v1/view/export")).json()["execution_id"] == execution_id
+        finally:
+            released.set()
+        assert "an export by anonymous may be missing from the operator log" in caplog.text
+
+    @pytest.mark.server
+    @pytest.mark.slow
+    @pytest.mark.realtime
+    @pytest.mark.parametrize("is_earlier", [False, True])
+    def test_the_command_is_logged_by_a_server_that_can(self, capsys, monkeypatch, is_earlier):
+        if is_earlier:
+            known = {name: kind for name, kind in commands.operations().items() if name != "log_export"}
+            monkeypatch.setattr(commands, "operations", lambda: known)
+        monkeypatch.setenv("FF_TOKEN", "t")
+        with served_from_a_thread(FF_API_TOKEN="t") as address:
+            main(["submit", "k", "--url", address])
+            capsys.readouterr()
+            assert main(["export", "--url", address]) == 0
+            out, err = capsys.readouterr()
+            main(["log", "--url", address])
+        assert (json.loads(out)["kind"], "of an earlier release" in err) == ("k", is_earlier)
+        assert capsys.readouterr().out.count("actor=api-token") == (not is_earlier)
 
 
 class TestTheCommand:

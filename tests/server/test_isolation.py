@@ -111,6 +111,7 @@ BLIND = {
     "list_suspended",
     "list_waitpoint_hmac_kids",
     "list_workers",
+    "log_export",
     "ping",
     "read_budget_history",
     "read_hash_seed",

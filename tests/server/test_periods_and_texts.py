@@ -96,7 +96,7 @@ async def test_every_other_command_and_page_refuses_contains(engine, client):
     kinds = {
         name: kind for name, kind in operations().items() if "ExecutionFilter" in str(kind.__annotations__)
     }
-    del kinds["list_execution_summaries"]
+    del kinds["list_execution_summaries"], kinds["log_export"]
     assert len(kinds) >= 7
     for kind in kinds.values():
         fields = {name: value for name, value in values.items() if name in kind.__struct_fields__}

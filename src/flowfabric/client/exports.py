@@ -19,6 +19,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.client import spreadsheets
 from flowfabric.client.documents import RunAnswer, run_document
+from flowfabric.contracts.events import LogExportArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs, ServerTimeArgs
 from flowfabric.contracts.runs import ReadRunArgs, RunView
 from flowfabric.contracts.states import PublicState
@@ -35,6 +36,8 @@ BATCH_RUNS_MAX: Final = 32
 """The maximum number of runs that are read together. With the size limit of values, it bounds the memory."""
 BATCH_BYTES: Final = 2 * 1024 * 1024
 """The size that a batch aims for. Sizes are unknown before the read, so the last batch predicts them."""
+LOG_WAIT_S: Final = 2.0
+"""How long an export waits for its entry in the operator log."""
 COLUMNS: Final = tuple(name for name in RunAnswer.__struct_fields__ if name != "failing")
 """The columns of a CSV file. Programs read them by position, so a new member of a run adds none."""
 JSON_COLUMNS: Final = frozenset({"tags", "running_steps", "input", "result"})
@@ -97,6 +100,22 @@ async def export_runs(
         if page.next_cursor is None:
             return
         page = await execute(msgspec.structs.replace(search, cursor=page.next_cursor))
+
+
+async def log_export(execute: Execute, criteria: ExecutionFilter, format_name: str) -> str | None:
+    """Record an export in the operator log, and return the reason if that fails.
+
+    The export goes on either way: a store that accepts no writes is a good reason to export its runs.
+    """
+    try:
+        async with asyncio.timeout(LOG_WAIT_S):
+            await execute(LogExportArgs(filter=criteria, format=format_name))
+    except TimeoutError:
+        return "the store did not confirm the entry in time"
+    except errors.FlowFabricError as error:
+        is_unknown = error.details.get("field") == "operation"
+        return "the server is of an earlier release" if is_unknown else str(error)
+    return None
 
 
 async def _read_chunk(

@@ -14,6 +14,7 @@ from msgspec import Meta
 
 from flowfabric.contracts.base import Command, Outcome, Value
 from flowfabric.contracts.bulk import BulkState
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import (
     Amount,
     AttemptId,
@@ -22,6 +23,7 @@ from flowfabric.contracts.ids import (
     FlowId,
     LeaseEpoch,
     LeaseId,
+    Name,
     TimestampMs,
 )
 from flowfabric.contracts.limits import (
@@ -246,6 +248,18 @@ class OperatorLogPage(Value):
     actions: tuple[OperatorAction, ...]
     next_cursor: EventCursor | None
     """The cursor for the next, older page, or None on the last page."""
+
+
+class ExportLogged(Outcome, tag="Logged"):
+    """The export is in the operator log."""
+
+
+class LogExportArgs(Command[ExportLogged]):
+    """Record in the operator log that the caller begins to export the runs that match a filter."""
+
+    filter: ExecutionFilter
+    """The export's filter. The text of ``contains`` is not recorded."""
+    format: Name
 
 
 class ReadOperatorLogArgs(Command[OperatorLogPage]):

@@ -7,11 +7,12 @@ from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING
 
 from flowfabric.cli.exits import OK
-from flowfabric.cli.output import end_progress, print_note, print_progress
+from flowfabric.cli.output import end_progress, print_note, print_progress, printable
 from flowfabric.cli.session import open_engine
 from flowfabric.cli.verbs.lists import filter_of
-from flowfabric.client.exports import FORMATS, export_runs
+from flowfabric.client.exports import FORMATS, export_runs, log_export
 from flowfabric.client.text_search import unreadable_note
+from flowfabric.stores.urls import is_server
 from flowfabric.util.escapes import escape_json, escape_lines
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ async def export(arguments: Namespace) -> int:
     ):
         try:
             async for chunk in chunks:
+                # The first chunk has no runs, and shows that the filter was accepted.
+                is_to_log = not has_begun and is_server(arguments.url)
+                if is_to_log and (problem := await log_export(engine.execute, criteria, arguments.format)):
+                    print_note(printable(f"this export may be missing from the operator log: {problem}"))
                 has_begun = True
                 _write(chunk.data, arguments.format)
                 exported += chunk.runs

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from flowfabric import errors
-from flowfabric.client.exports import FORMATS, export_runs
+from flowfabric.client.exports import FORMATS, export_runs, log_export
 from flowfabric.server.live.download import DownloadResponse
 from flowfabric.server.routes.views import FILTER_QUERY, filter_of
 from flowfabric.server.routing import ExportText, Parameter, plain_route
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.filters import ExecutionFilter
     from flowfabric.server.request import ApiRequest
+
+log = logging.getLogger("flowfabric.server")
 
 FORMAT = Parameter("the file format; defaults to jsonl", {"type": "string", "enum": list(FORMATS)})
 
@@ -32,7 +35,7 @@ async def export_response(
     criteria: ExecutionFilter,
     format: str,  # noqa: A002 - the name of the query parameter
 ) -> Response:
-    """Return a response that streams the runs that match a filter, as a file to save.
+    """Return a response that streams the runs that match a filter, as a file to save, and log the export.
 
     Raises:
         InvalidInput: the format or the filter is invalid.
@@ -42,4 +45,9 @@ async def export_response(
         raise errors.InvalidInput(field="format", value=repr(format[:64]), rule=" or ".join(FORMATS))
     request.service.require_open()
     chunks = export_runs(request.execute, criteria, FORMATS[format])
-    return DownloadResponse(request, await anext(chunks), chunks, FORMATS[format])
+    header = await anext(chunks)
+    if request.http.method != "HEAD" and (problem := await log_export(request.execute, criteria, format)):
+        log.warning(
+            "an export by %s may be missing from the operator log: %s", request.principal.name, problem
+        )
+    return DownloadResponse(request, header, chunks, FORMATS[format])

@@ -17,6 +17,8 @@ from flowfabric.contracts.events import (
     LeaseChange,
     LeaseEvent,
     ListEventsArgs,
+    LogExportArgs,
+    ReadOperatorLogArgs,
     SignalEvent,
     SignalResult,
     TagChange,
@@ -24,6 +26,7 @@ from flowfabric.contracts.events import (
     TailEventsArgs,
 )
 from flowfabric.contracts.executions import SetExecutionTagArgs
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.journal import ChangedCall, RecordStepArgs
 from flowfabric.contracts.leases import RevokeLeaseArgs
@@ -291,6 +294,15 @@ class FeedConformance(StoreSuite):
         history = await bed.execute(ListEventsArgs(execution_id=claim.execution_id))
         assert history.trimmed
         assert isinstance(history.events[-1], CompletionEvent)
+
+    async def test_an_export_is_logged_in_its_namespace_without_the_searched_text(self, bed: Bed) -> None:
+        await bed.execute(LogExportArgs(filter=ExecutionFilter(kind="bill", contains="Ada"), format="csv"))
+        blank = LogExportArgs(filter=ExecutionFilter(contains=" "), format="csv")
+        assert isinstance(await bed.refused(blank), errors.InvalidInput)
+        [action] = (await bed.execute(ReadOperatorLogArgs())).actions
+        assert (action.event.name, action.event.data["format"]) == ("exported", "csv")
+        assert action.event.data["filter"] == '{"kind":"bill","contains":"***"}'
+        assert not (await bed.engine.execute(ReadOperatorLogArgs(), namespace="other")).actions
 
     async def test_the_audit_does_not_miss_what_was_trimmed(self, bed: Bed) -> None:
         claim = await bed.start()

@@ -11,10 +11,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from flowfabric import errors
+from flowfabric.contracts.events import ExportLogged, LogExportArgs
 from flowfabric.core.commands import ActLogged, LogActArgs
 from flowfabric.core.events import Event, Family
 from flowfabric.core.registry import no_subject, rule
+from flowfabric.util.redaction import mask
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Execution, Flow
@@ -66,6 +70,23 @@ def log_engine_act(work: Work, args: LogActArgs) -> ActLogged:
     details: dict[str, Any] = {**args.told}
     log_action(work, args.act, namespace=args.namespace, **details)
     return ActLogged()
+
+
+@rule(LogExportArgs, subject=no_subject)
+def log_export(work: Work, args: LogExportArgs) -> ExportLogged:
+    """Log an export in the caller's namespace, or else for all namespaces.
+
+    Raises:
+        InvalidInput: the filter is invalid.
+    """
+    criteria = args.filter.at(work.now)
+    # The text of `contains` is part of a run's data, which this log would outlive.
+    criteria = msgspec.structs.replace(
+        criteria, contains=criteria.contains and "***", reason=criteria.reason and mask(criteria.reason)
+    )
+    shown = msgspec.json.encode(criteria).decode()
+    log_action(work, "exported", namespace=work.envelope.namespace or "", filter=shown, format=args.format)
+    return ExportLogged()
 
 
 def format_amounts(values: dict[str, int]) -> str:

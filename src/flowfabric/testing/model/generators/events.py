@@ -8,9 +8,11 @@ from flowfabric.contracts.events import (
     FROM_START,
     Family,
     ListEventsArgs,
+    LogExportArgs,
     ReadOperatorLogArgs,
     TailEventsArgs,
 )
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.handles import BackendTag
 from flowfabric.contracts.retention import TrimRetentionArgs
 from flowfabric.engine.operations.cursors import format_event_cursor
@@ -26,6 +28,13 @@ def list_events(draw: Draw) -> ListEventsArgs:
     return ListEventsArgs(
         execution_id=draw.execution().execution_id, cursor=cursor, limit=draw.pick((1, 100))
     )
+
+
+@generator(LogExportArgs)
+def log_export(draw: Draw) -> LogExportArgs:
+    """Record an export of all runs, or of recent ones with some text."""
+    criteria = draw.pick((ExecutionFilter(), ExecutionFilter(since="1h", contains="text")))
+    return LogExportArgs(filter=criteria, format="csv")
 
 
 @generator(ReadOperatorLogArgs)
