@@ -25,7 +25,7 @@ RUNS_CODE = {"cloudpickle", "dill", "jsonpickle", "marshal", "pickle", "shelve",
 SECRET_WORDS = ("token", "secret", "mac", "signature", "password")
 SECRET = re.compile(rf"(^|_)({'|'.join(SECRET_WORDS)})$")
 DIGEST_OF_SECRET = re.compile(r"(^|_)(token|secret|mac|signature|password|digest|sha256)$")
-HOLD_DIGESTS_OF_SECRETS = {"access.py", "tokens.py", "links.py"}
+HOLD_DIGESTS_OF_SECRETS = {"access.py", "tokens.py", "links.py", "proxy.py"}
 """Elsewhere a digest is one of content, which is no secret."""
 EXECUTION = "{fp:7}:00000000-0000-4000-8000-000000000001"
 STATEMENT = re.compile(r"\b(SELECT|INSERT INTO|UPDATE|DELETE FROM|WHERE|ORDER BY)\b")

@@ -78,8 +78,9 @@ examples:
   flowfabric log --key order-4711
   flowfabric log | grep actor=ana
 
-The actor is the API token's name, or the user name of a command that opens the
-store itself. The reason is the note that was given with --because.""",
+The actor is the name of the API token or signed-in user, an app's actor=, or the
+user name of a command that opens the store itself. The reason is the note that
+was given with --because.""",
     "completion": """\
 Save the script, and save it again after an upgrade:
   flowfabric completion bash > ~/.flowfabric.bash

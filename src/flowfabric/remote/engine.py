@@ -96,6 +96,8 @@ class HttpEngine(Subscribing, BaseEngine):
         self.namespace = namespace
         self.notifier = Notifier()
         self.durability: Durability | None = None
+        self.is_user = False
+        """Whether a proxy in front of the server has signed this client in as a user."""
         self._connection = Connection(url, token, transport)
         self._commands = Commands(self._connection, tracing)
         self._closing = False
@@ -123,6 +125,7 @@ class HttpEngine(Subscribing, BaseEngine):
         self.durability = Durability(level=str(reply["durability"]), store=str(reply["store"]), settings={})
         self._commands.open()
         self.notifier.open()
+        self.is_user = bool(reply.get("is_user"))
         self._has_notices = bool(reply.get("notices"))
         self._watch = asyncio.create_task(self._watch_server(), name="flowfabric watch")
         return self.durability

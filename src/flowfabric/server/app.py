@@ -1,9 +1,9 @@
 """The ASGI application, made of the access middleware and the routes that it protects.
 
 Access is denied by default. Every route is an entry in the route table with its required roles, and a request
-without a known token is rejected unless its route explicitly requires no token. The web page checks its own
-sessions. This module validates a request's host, origin and parameters against the route's entry, so a
-route's function never has to.
+without a known token or user is rejected unless its route explicitly requires no token. The web page checks
+its own sessions. This module validates a request's host, origin and parameters against the route's entry, so
+a route's function never has to.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from starlette.websockets import WebSocketClose
 
 from flowfabric.contracts.schema import Form
 from flowfabric.errors import Unauthorized
-from flowfabric.server.auth import ANYONE, NOBODY, Grant, wall_clock_ms
+from flowfabric.server.auth import ANYONE, NOBODY, Grant
 from flowfabric.server.problems import Problem, Refused, problem_of
 from flowfabric.server.request import GRANT, PERMIT, ApiRequest
 from flowfabric.server.routes import ROUTES
@@ -76,9 +76,7 @@ def make_app(service: Service) -> Starlette:
             CORSMiddleware,
             allow_origins=service.options.cors_origins,
             allow_methods=sorted({route.method for route in ROUTES}),
-            allow_headers=[*CORS_ALLOW_HEADERS, "authorization"]
-            if service.options.tokens
-            else CORS_ALLOW_HEADERS,
+            allow_headers=[*CORS_ALLOW_HEADERS, "authorization"] if service.tokens else CORS_ALLOW_HEADERS,
             expose_headers=CORS_EXPOSE_HEADERS,
         )
     app.add_middleware(TelemetryMiddleware, service=service)
@@ -178,23 +176,24 @@ class AccessMiddleware:
         """Authenticate a request, and store the caller's principal in the ASGI scope.
 
         If the route requires a token (``is_open`` is false), also store the request's ``Grant`` and a newly
-        acquired concurrency permit in the scope.
+        acquired concurrency permit in the scope. An open route ignores the proxy's headers, so that an answer
+        link also works for a user who has no entry, or is bound to another namespace.
 
         Raises:
-            Refused: there is no valid token, or the token's tenant has no free permit.
+            Refused: there is no valid token or user, or the caller's tenant has no free permit.
+            Unauthorized: the user has no entry, or the request comes from another origin.
         """
-        tokens, entry = self._service.tokens, None
+        service, entry = self._service, None
         scope["principal"] = ANYONE
-        if tokens:
-            authorization = [value for name, value in scope["headers"] if name == b"authorization"]
-            entry = tokens.entry_of(authorization, wall_clock_ms())
+        if service.tokens:
+            entry = service.token_of(scope) or (None if is_open else service.user_of(scope))
             scope["principal"] = None if entry is None else entry.principal
         if is_open:
             return
         if scope["principal"] is None:
             raise Refused(Problem(401, {"error": "missing or invalid Authorization header"}))
         scope[GRANT] = None if entry is None else Grant(entry)
-        scope[PERMIT] = self._service.permit_for(scope["principal"])
+        scope[PERMIT] = service.permit_for(scope["principal"])
 
 
 def _routes_at(routes: list[BaseRoute], path: str) -> dict[str, tuple[Route, dict[str, str]]]:

@@ -1,9 +1,10 @@
-"""Authentication and authorisation: roles, tokens and the principal of a request.
+"""Authentication and authorisation: roles, tokens, users and the principal of a request.
 
 - Only the SHA-256 digest of a token is stored, never the token itself.
 - A token is bound to one namespace, or to none for operators of the whole deployment.
 - Access is denied by default: every action must be granted to a role.
-- A waiting or streaming request ends when its token expires, is removed, or has its rights changed.
+- A user whom a proxy has signed in has the rights of one entry; entries are never merged.
+- A waiting or streaming request ends when its token expires or is removed, or when its rights change.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from contextlib import suppress
 from datetime import datetime
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import Unauthorized
 from flowfabric.util.textfiles import line_of_table, read_toml, wrong_file
 
@@ -71,6 +73,13 @@ class Principal(msgspec.Struct, frozen=True):
     name: str
     namespace: str | None
     roles: frozenset[Role]
+    is_user: bool = False
+    """Whether a proxy has signed the caller in."""
+
+    @property
+    def noun(self) -> str:
+        """What error messages call the caller: ``token`` or ``user``."""
+        return "user" if self.is_user else "token"
 
     def may(self, needed: frozenset[Role]) -> bool:
         """Return whether this principal has one of the needed roles, directly or through another role."""
@@ -79,7 +88,8 @@ class Principal(msgspec.Struct, frozen=True):
     def require(self, needed: frozenset[Role]) -> None:
         """Raise ``Unauthorized`` unless this principal has one of the roles."""
         if not self.may(needed):
-            raise Unauthorized(f"This operation needs a token with the role {' or '.join(sorted(needed))}.")
+            roles = " or ".join(sorted(needed))
+            raise Unauthorized(f"This operation needs a {self.noun} with the role {roles}.")
 
 
 @cache
@@ -97,7 +107,7 @@ This principal may only use the routes that require no token.
 
 
 class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One entry of the tokens file."""
+    """A ``[[token]]`` entry of the tokens file."""
 
     name: str
     sha256: str
@@ -116,36 +126,72 @@ class TokenEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.expires_at is None or now_ms < self.expires_at
 
 
-class Grant(msgspec.Struct, frozen=True):
-    """The token that a request was authenticated with, and the expiry of its web session, if any."""
+class UserEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A ``[[user]]`` entry of the tokens file: the rights of a user whom a proxy has signed in."""
 
-    entry: TokenEntry
+    name: str
+    roles: tuple[Role, ...] = (Role.READ,)
+    namespace: str | None = None
+
+
+class GroupEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A ``[[group]]`` entry of the tokens file: the rights of members who have no earlier or own entry."""
+
+    name: str
+    roles: tuple[Role, ...] = (Role.READ,)
+    namespace: str | None = None
+
+
+E = TypeVar("E", UserEntry, GroupEntry)
+
+
+class User(msgspec.Struct, frozen=True):
+    """A person whom a proxy has signed in."""
+
+    name: str
+    groups: frozenset[str]
+
+
+class SignedInUser(msgspec.Struct, frozen=True):
+    """A user, with the rights that applied when the request arrived."""
+
+    user: User
+    principal: Principal
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """The token or user that a request was authenticated as, and the expiry of its web session, if any."""
+
+    entry: TokenEntry | SignedInUser
     ends_at: int | None = None
     """The time at which the web session expires, in milliseconds since the epoch by this machine's clock."""
 
 
 class Tokens:
-    """The set of accepted tokens, which can be replaced while requests are in progress."""
+    """The accepted tokens, users and groups, which can be replaced while requests are in progress."""
 
-    def __init__(self, entries: Iterable[TokenEntry]) -> None:
+    def __init__(self, entries: Iterable[TokenEntry], users: Iterable[UserEntry | GroupEntry] = ()) -> None:
         self._entries: dict[bytes, TokenEntry] = {}
+        self._users: tuple[UserEntry | GroupEntry, ...] = ()
         self._replaced = asyncio.Event()
-        self.replace(entries)
+        self.replace(entries, users)
 
     def __bool__(self) -> bool:
-        return bool(self._entries)
+        return bool(self._entries or self._users)
 
-    def replace(self, entries: Iterable[TokenEntry]) -> bool:
-        """Replace the accepted tokens, and return whether they changed."""
+    def replace(self, entries: Iterable[TokenEntry], users: Iterable[UserEntry | GroupEntry] = ()) -> bool:
+        """Replace the accepted tokens, users and groups, and return whether they changed."""
         replacement: dict[bytes, TokenEntry] = {}
         for entry in entries:
             replacement.setdefault(bytes.fromhex(entry.sha256), entry)
-        assert replacement or not self._entries, (
+        # The sort is stable, so groups keep their order, behind all users.
+        by_precedence = tuple(sorted(users, key=lambda entry: isinstance(entry, GroupEntry)))
+        assert replacement or by_precedence or not self, (
             "the new token set is empty, but a reload must never turn authentication off"
         )
-        if replacement == self._entries:
+        if (replacement, by_precedence) == (self._entries, self._users):
             return False
-        self._entries = replacement
+        self._entries, self._users = replacement, by_precedence
         self._replaced.set()
         self._replaced = asyncio.Event()
         return True
@@ -173,6 +219,13 @@ class Tokens:
         entry = self.entry_of(authorization, now_ms)
         return None if entry is None else entry.principal
 
+    def principal_of_user(self, user: User) -> Principal | None:
+        """Return a user's rights: those of their own entry, or else of the first of their groups, or None."""
+        for entry in self._users:
+            if entry.name in (user.groups if isinstance(entry, GroupEntry) else (user.name,)):
+                return Principal(user.name, entry.namespace, frozenset(entry.roles), is_user=True)
+        return None
+
     def holds(self, grant: Grant | None) -> bool:
         """Return whether the access that ``grant`` gave to a request is still valid.
 
@@ -189,6 +242,8 @@ class Tokens:
 
     def _remaining_ms(self, grant: Grant) -> int:
         """Return how long ``grant`` is certain to stay valid, unless the accepted tokens are replaced."""
+        if isinstance(grant.entry, SignedInUser):
+            return RECHECK_MS if self.principal_of_user(grant.entry.user) == grant.entry.principal else 0
         entry = self._entries.get(bytes.fromhex(grant.entry.sha256))
         if entry is None or entry.principal != grant.entry.principal:
             return 0
@@ -218,21 +273,68 @@ def entry_for(
     )
 
 
+def is_name(text: str) -> bool:
+    """Return whether a text can be recorded as the name of an actor."""
+    return 0 < len(text) <= NAME_CHARS_MAX and text.isprintable()
+
+
 def read_tokens(path: Path) -> list[TokenEntry]:
-    """Read a tokens file, which has one ``[[token]]`` table per token.
+    """Read the tokens of a tokens file, which has one ``[[token]]`` table per token.
 
     Raises:
         InvalidInput: the file is missing, has no tokens, or has an unknown key or an invalid entry.
     """
+    tokens, _ = read_tokens_and_users(path)
+    if not tokens:  # A server that is given no tokens would be open to all.
+        raise wrong_file(path, "has no table [[token]]. Read it with read_tokens_and_users")
+    return list(tokens)
+
+
+def read_tokens_and_users(path: Path) -> tuple[tuple[TokenEntry, ...], tuple[UserEntry | GroupEntry, ...]]:
+    """Read a tokens file, and return its tokens, and its users and groups.
+
+    Raises:
+        InvalidInput: the file is missing, has no entries, or has an unknown key or an invalid entry.
+    """
     document = read_toml(path)
-    tables = document.get("token", [])
-    if document.keys() - {"token"} or not isinstance(tables, list) or not 0 < len(tables) <= TOKENS_MAX:
-        rule = f"must have 1 to {TOKENS_MAX} tables [[token]] and nothing else"
+    if (
+        document.keys() - {"token", "user", "group"}
+        or not all(isinstance(tables, list) and len(tables) <= TOKENS_MAX for tables in document.values())
+        or not any(document.values())
+    ):
+        rule = f"must have 1 to {TOKENS_MAX} tables [[token]], [[user]] or [[group]] and nothing else"
         raise wrong_file(path, f"{rule}. `flowfabric new-token` prints such a table")
-    entries = [_entry_of(table, path, number) for number, table in enumerate(tables)]
-    if len({entry.sha256.lower() for entry in entries}) < len(entries):
+    tokens = tuple(_entry_of(table, path, number) for number, table in enumerate(document.get("token", [])))
+    if len({entry.sha256.lower() for entry in tokens}) < len(tokens):
         raise wrong_file(path, "lists the same token twice. Remove the duplicate")
-    return entries
+    users = _named_entries(document, path, "user", UserEntry)
+    return tokens, (*users, *_named_entries(document, path, "group", GroupEntry))
+
+
+def _named_entries(document: dict[str, Any], path: Path, noun: str, kind: type[E]) -> list[E]:
+    entries: dict[str, E] = {}
+    for number, table in enumerate(document.get(noun, [])):
+        try:
+            entry = msgspec.convert(table, kind)
+            _check_entry(entry, is_repeated=entry.name in entries)
+        except ValueError as error:
+            raise wrong_file(line_of_table(path, noun, number), f"is not a valid {noun}: {error}") from error
+        entries[entry.name] = entry
+    return list(entries.values())
+
+
+def _check_entry(entry: UserEntry | GroupEntry, *, is_repeated: bool) -> None:
+    """Raise ``ValueError`` for an entry that could never apply, or that grants nothing."""
+    if not is_name(entry.name) or entry.name != entry.name.strip(" "):
+        raise ValueError(f"name needs 1 to {NAME_CHARS_MAX} printable characters, and no space at either end")
+    if isinstance(entry, GroupEntry) and "," in entry.name:
+        raise ValueError("name cannot have a comma, because commas separate the groups in the header")
+    if is_repeated:
+        raise ValueError(f"{entry.name!r} is listed twice, and entries are never merged. Remove one")
+    if not entry.roles:
+        raise ValueError("it has no roles")
+    if entry.namespace == "":
+        raise ValueError("namespace is empty. Name one, or leave it out for all namespaces")
 
 
 def _entry_of(table: Any, path: Path, number: int) -> TokenEntry:

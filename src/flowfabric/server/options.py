@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from flowfabric.server.auth import TokenEntry
+from flowfabric.errors import InvalidInput
+from flowfabric.server.auth import GroupEntry, TokenEntry, UserEntry
+from flowfabric.server.proxy import SignInProxy
 from flowfabric.util import constants
 
 
@@ -12,7 +14,11 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options for the HTTP server. The configuration reference describes each of them."""
 
     tokens: tuple[TokenEntry, ...] = ()
-    """The accepted tokens. If empty, requests need no token."""
+    """The accepted tokens. If there are neither tokens nor users, requests need no token."""
+    users: tuple[UserEntry | GroupEntry, ...] = ()
+    """The rights of the users whom ``proxy`` signs in. Of a user's groups, the first one here applies."""
+    proxy: SignInProxy | None = None
+    """The proxy that signs users in. It needs ``users``."""
     insecure: bool = False
     """Whether other machines may connect to the server even though it has no API tokens.
 
@@ -55,3 +61,19 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a line is logged for each request."""
     metrics: bool = False
     """Whether to serve ``/metrics``, which requires no token."""
+
+    def __post_init__(self) -> None:
+        if self.proxy is not None and not self.users:
+            raise InvalidInput(
+                "Sign-in through a proxy needs a tokens file with a [[user]] or a [[group]]. "
+                "Add one to FF_TOKENS_FILE (users in ServerOptions).",
+                field="FF_TOKENS_FILE",
+                rule="a file with a [[user]] or a [[group]]",
+            )
+        if self.users and self.proxy is None and not self.tokens:
+            raise InvalidInput(
+                "Nobody could sign in: there are users or groups, but no proxy and no token. "
+                "Set FF_USER_HEADER and FF_PROXY_SECRET (proxy in ServerOptions), or add a token.",
+                field="FF_USER_HEADER",
+                rule="set, if the tokens file has only users and groups",
+            )

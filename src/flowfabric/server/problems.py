@@ -12,12 +12,15 @@ Python client re-raise the original error.
 from __future__ import annotations
 
 import logging
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from flowfabric import errors
 from flowfabric.util.redaction import mask
+
+if TYPE_CHECKING:
+    from flowfabric.server.auth import Grant
 
 log = logging.getLogger("flowfabric.server")
 
@@ -189,6 +192,8 @@ def refused(status: int, error: str, **fields: Any) -> Refused:
     return Refused(Problem(status, {"error": mask(error), **fields}))
 
 
-def access_ended() -> Refused:
-    """Return the 401 error for a request whose token became invalid while it was in progress."""
+def access_ended(grant: Grant | None) -> Refused:
+    """Return the 401 error for a request whose token or user lost its rights while it was in progress."""
+    if grant is not None and grant.entry.principal.is_user:
+        return refused(401, "the user's rights were removed or changed; send the request again")
     return refused(401, "the token has expired, or was removed or changed; send the request with a valid one")

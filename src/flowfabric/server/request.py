@@ -143,7 +143,7 @@ class ApiRequest:
         """
         bound, requested = self.principal.namespace, self._requested_namespace
         if bound is not None and requested not in (None, bound):
-            raise errors.Unauthorized(f"This token is valid only in the namespace {bound!r}.")
+            raise errors.Unauthorized(f"This {self.principal.noun} is valid only in the namespace {bound!r}.")
         return bound if requested is None else requested
 
     @property
@@ -162,7 +162,7 @@ class ApiRequest:
 
     @property
     def grant(self) -> Grant | None:
-        """The ``Grant`` for the token that authenticated the request, or None if no token was required."""
+        """The ``Grant`` for the request's token or user, or None if neither was required."""
         grant: Grant | None = self.http.scope.get(GRANT)
         return grant
 
@@ -339,7 +339,7 @@ class ApiRequest:
         except TimeoutError:
             raise refused(408, "request body timed out") from None
         if not self.service.tokens.holds(self.grant):
-            raise access_ended()
+            raise access_ended(self.grant)
         return data
 
     async def _receive_body(self) -> bytes:

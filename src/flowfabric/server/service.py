@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 from flowfabric.core.topics import EVENTS
-from flowfabric.server.auth import Grant, Tokens
+from flowfabric.errors import Unauthorized
+from flowfabric.server.auth import Grant, SignedInUser, Tokens, wall_clock_ms
 from flowfabric.server.notices import RemoteWorkers, TopicHistory
 from flowfabric.server.options import ServerOptions
 from flowfabric.server.permits import ConcurrencyLimit, Permit, Tenant
@@ -20,12 +21,14 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator
     from typing import Any
 
+    from starlette.types import Scope
+
     from flowfabric.engine.duties import DutyRunner
     from flowfabric.engine.engine import Engine
     from flowfabric.engine.notifications.notifier import Notifier
     from flowfabric.observability.exporter import Exposed
     from flowfabric.observability.tracing import Tracing
-    from flowfabric.server.auth import Principal
+    from flowfabric.server.auth import Principal, TokenEntry
 
 T = TypeVar("T")
 
@@ -84,7 +87,7 @@ class Service:
     ) -> None:
         self.engine = engine
         self.options = options
-        self.tokens = Tokens(options.tokens)
+        self.tokens = Tokens(options.tokens, options.users)
         self.site = Site(options)
         self.commits = CommitCheck(engine)
         self.scanners = scanners
@@ -130,6 +133,29 @@ class Service:
     def live(self) -> int:
         """The number of open live streams."""
         return self.live_streams.taken
+
+    def token_of(self, scope: Scope) -> TokenEntry | None:
+        """Return the entry of a request's bearer token, or None if it has no valid one."""
+        authorization = [value for name, value in scope["headers"] if name == b"authorization"]
+        return self.tokens.entry_of(authorization, wall_clock_ms())
+
+    def user_of(self, scope: Scope) -> SignedInUser | None:
+        """Return the user whom the proxy has signed in, or None if there is none or a valid token decides.
+
+        Raises:
+            Refused: the proxy's headers are malformed.
+            Unauthorized: the request comes from another origin, or no entry applies to the user.
+        """
+        proxy = self.options.proxy
+        if proxy is None or self.token_of(scope) or (user := proxy.user_of(scope["headers"])) is None:
+            return None
+        self.site.require_named_origin(scope, dict(scope["headers"]))
+        if (principal := self.tokens.principal_of_user(user)) is None:
+            raise Unauthorized(
+                f"The user {user.name!r} has no access to this server. "
+                "Ask its administrator for a [[user]] or [[group]] entry in the tokens file."
+            )
+        return SignedInUser(user, principal)
 
     def permit_for(self, principal: Principal) -> Permit:
         """Acquire a request permit for a principal. The caller must release it.
@@ -199,7 +225,7 @@ class Service:
             if task.done() and self.tokens.holds(grant):
                 return task.result()
             self.require_open()
-            raise access_ended()
+            raise access_ended(grant)
         finally:
             self.waiting -= 1
             task.cancel()

@@ -11,8 +11,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from flowfabric.errors import InvalidInput
-from flowfabric.server.auth import Role, TokenEntry, entry_for, read_tokens
+from flowfabric.server.auth import Role, TokenEntry, entry_for, read_tokens_and_users
 from flowfabric.server.options import ServerOptions
+from flowfabric.server.proxy import SignInProxy
 from flowfabric.server.sites import host_name
 from flowfabric.settings import COMMON, DUTIES, SERVER, intervals_of, read_file, read_values
 from flowfabric.util.addresses import is_loopback, scheme_only
@@ -58,7 +59,9 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
     values = read_values(SETTINGS, flags, environment, read_file(file))
     path = None if values["tokens"] is None else Path(values["tokens"])
     fixed = (entry_for(values["api_token"], "api-token", (Role.ADMIN,), None),) if values["api_token"] else ()
-    tokens = [*([] if path is None else read_tokens(path)), *fixed]
+    listed, users = ((), ()) if path is None else read_tokens_and_users(path)
+    tokens = (*listed, *fixed)
+    values.update(users=users, proxy=_proxy_of(values))
     # The tokens file is reloaded only if it is a regular file, because a pipe can be read only once.
     values.update(tokens_file=path if path is not None and path.is_file() else None, fixed_tokens=fixed)
     for name in values["allowed_hosts"]:
@@ -80,7 +83,7 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
     host = host.strip("[]")
     if not is_loopback(host):
         values["allowed_hosts"] += (host,)
-    insecure = not tokens and not is_loopback(host)
+    insecure = not (tokens or users or values["proxy"] or is_loopback(host))
     if insecure and not values["insecure"]:
         raise InvalidInput(
             field="listen",
@@ -89,12 +92,25 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
         )
     # Each waiting request holds a connection, so reserve a quarter of the connections for requests that do
     # not wait.
-    values.update(
-        tokens=tuple(tokens), insecure=insecure, waits_max=max(1, values["connections_max"] * 3 // 4)
-    )
+    values.update(tokens=tokens, insecure=insecure, waits_max=max(1, values["connections_max"] * 3 // 4))
     options = ServerOptions(**{name: values[name] for name in ServerOptions.__struct_fields__})
     values.update(host=host, port=int(port), options=options, intervals=intervals_of(values))
     return Settings(**{name: values[name] for name in Settings.__struct_fields__})
+
+
+def _proxy_of(values: Mapping[str, Any]) -> SignInProxy | None:
+    user_header, groups_header = values["user_header"], values["groups_header"]
+    secret = values["proxy_secret"]
+    if user_header and secret:
+        return SignInProxy(user_header=user_header, secret=secret, groups_header=groups_header)
+    if user_header or secret or groups_header:
+        missing = "FF_PROXY_SECRET" if user_header else "FF_USER_HEADER"
+        raise InvalidInput(
+            f"Sign-in through a proxy needs both FF_USER_HEADER and FF_PROXY_SECRET. Set {missing} too.",
+            field=missing,
+            rule="set, for sign-in through a proxy",
+        )
+    return None
 
 
 def _shown_entry(entry: str) -> str:

@@ -3,6 +3,8 @@
 If a server has no tokens, any client that can reach it over the network has full access, including every web
 page that is open in a local browser. Such a server therefore accepts only its own host names, which prevents
 DNS rebinding, and only its own origin, which prevents cross-site requests.
+The origin is also checked for users whom a proxy signs in, because their browsers send the proxy's cookie by
+themselves.
 """
 
 from __future__ import annotations
@@ -59,10 +61,22 @@ class Site:
                 f"This server has no tokens, so it rejects the host {host[:100].decode('latin-1')!r}. "
                 "Add that name to FF_ALLOWED_HOSTS (allowed_hosts in ServerOptions), or configure API tokens."
             )
-        if self._is_cross_origin(scope, headers):
+        if self._is_cross_origin(scope, headers, self._cors_origins):
             raise Unauthorized(
                 "This server has no tokens, so it rejects requests from other origins. "
                 "Add the page's origin to FF_CORS_ORIGINS."
+            )
+
+    def require_named_origin(self, scope: Scope, headers: Mapping[bytes, bytes]) -> None:
+        """Reject a request from a page of another origin, unless that origin is allowed by its name.
+
+        Raises:
+            Unauthorized: the origin is not allowed.
+        """
+        if self._is_cross_origin(scope, headers, self._cors_origins - {"*"}):
+            raise Unauthorized(
+                "This request was signed in by a proxy, but comes from another origin. Set FF_PUBLIC_URL to "
+                "the proxy's address, or name the page's origin in FF_CORS_ORIGINS, where * is not enough."
             )
 
     def is_same_origin(self, headers: Mapping[bytes, bytes]) -> bool:
@@ -111,10 +125,10 @@ class Site:
             return True
         return any(own and own.startswith("*") and name.endswith(own[1:]) for own in self._names)
 
-    def _is_cross_origin(self, scope: Scope, headers: Mapping[bytes, bytes]) -> bool:
+    def _is_cross_origin(self, scope: Scope, headers: Mapping[bytes, bytes], allowed: frozenset[str]) -> bool:
         origin = headers.get(b"origin")
         if origin is not None:
-            is_allowed = not self._cors_origins.isdisjoint(("*", origin.decode("latin-1")))
+            is_allowed = not allowed.isdisjoint(("*", origin.decode("latin-1")))
             return not (is_allowed or self.is_same_origin(headers))
         if headers.get(b"sec-fetch-site") not in (b"cross-site", b"same-site"):
             return False

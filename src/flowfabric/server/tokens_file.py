@@ -8,13 +8,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.errors import InvalidInput
-from flowfabric.server.auth import read_tokens
+from flowfabric.server.auth import read_tokens_and_users
 from flowfabric.util.threads import ThreadPool
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from flowfabric.server.auth import TokenEntry, Tokens
+    from flowfabric.server.auth import GroupEntry, TokenEntry, Tokens, UserEntry
+
+    Entries = tuple[tuple[TokenEntry, ...], tuple[UserEntry | GroupEntry, ...]]
 
 log = logging.getLogger("flowfabric.server")
 
@@ -28,7 +30,7 @@ would be valid in all namespaces.
 
 
 class TokensFile:
-    """Keeps a server's tokens in sync with a file.
+    """Keeps a server's tokens, users and groups in sync with a file.
 
     Args:
         path: the tokens file. It is reopened on every read, so the file may be replaced, or the path may be
@@ -77,20 +79,20 @@ class TokensFile:
         except OSError:
             return None
 
-    def _entries(self) -> list[TokenEntry] | InvalidInput:
+    def _entries(self) -> Entries | InvalidInput:
         try:
-            return read_tokens(self._path)
+            return read_tokens_and_users(self._path)
         except InvalidInput as error:
             return error
 
-    def _apply(self, entries: list[TokenEntry] | InvalidInput) -> None:
+    def _apply(self, entries: Entries | InvalidInput) -> None:
         if isinstance(entries, InvalidInput):
             log.error("the tokens file was not reloaded, so the previous tokens still apply: %s", entries)
-        elif (
-            self._tokens.replace([*entries, *self._others])
-            or self._is_broken
-            or self._reload_requested.is_set()
-        ):
-            log.info("reloaded %d token(s) from %s", len(entries), self._path)
+        else:
+            tokens, users = entries
+            has_changed = self._tokens.replace([*tokens, *self._others], users)
+            if has_changed or self._is_broken or self._reload_requested.is_set():
+                of_users = f" and {len(users)} user(s) or group(s)" if users else ""
+                log.info("reloaded %d token(s)%s from %s", len(tokens), of_users, self._path)
         self._is_broken = isinstance(entries, InvalidInput)
         self._reload_requested.clear()

@@ -155,7 +155,12 @@ async def _stop(duty_loop: DutyRunner, timeout_ms: int, metrics: Metrics | None)
 
 def _announce(durability: Durability | None, settings: Settings, url: str, *, as_json: bool) -> None:
     """Log the store, the address and the access control at startup, with warnings about unsafe settings."""
-    audience = f"{len(settings.options.tokens)} token(s)" if settings.options.tokens else "everybody"
+    from flowfabric.server.auth import GroupEntry
+
+    users, proxy = settings.options.users, settings.options.proxy
+    audience = f"{len(settings.options.tokens)} token(s)" if settings.options.tokens or users else "everybody"
+    if proxy is not None:
+        audience += f" and {len(users)} user(s) or group(s) behind a proxy"
     log.info(
         "serving %s, on %s:%d for %s", shown_store(durability, url), settings.host, settings.port, audience
     )
@@ -168,6 +173,11 @@ def _announce(durability: Durability | None, settings: Settings, url: str, *, as
                 f"the token {token.name!r} has expired and will be rejected",
                 "Check its expires_at in the tokens file",
             )
+    if users and proxy is None:
+        problem = "the users and groups of the tokens file are ignored"
+        warn(log, Code.SETTING_IGNORED, problem, "Set FF_USER_HEADER and FF_PROXY_SECRET")
+    elif proxy is not None and not proxy.has_groups and any(isinstance(one, GroupEntry) for one in users):
+        warn(log, Code.SETTING_IGNORED, "the groups of the tokens file are ignored", "Set FF_GROUPS_HEADER")
     if settings.options.insecure:
         warn(
             log, Code.SERVER_OPEN, "anyone who can reach this address has full access", "Configure API tokens"

@@ -75,10 +75,11 @@ async def _approve(arguments: Namespace, answer: bytes) -> int:
     If no such request is open, send the answer as an ordinary signal with that name instead.
     """
     has_token = is_server(arguments.url) and variable("FF_TOKEN")
-    by = arguments.identity or ("" if has_token else user_name())
     name = DEFAULT_NAME if arguments.signal is None else arguments.signal
-    answer_to = partial(AnswerQuestionArgs, execution_id=arguments.execution_id, by=by, payload=answer)
     async with open_engine(arguments) as engine:
+        is_named_by_server = has_token or getattr(engine, "is_user", False)
+        by = arguments.identity or ("" if is_named_by_server else user_name())
+        answer_to = partial(AnswerQuestionArgs, execution_id=arguments.execution_id, by=by, payload=answer)
         with suppress(errors.WaitpointNotFound, errors.ExecutionNotActive):
             return _report(arguments, await engine.execute(answer_to(name=name)))
         try:

@@ -116,7 +116,7 @@ class LiveResponse(Response):
         return await send_in_time(scope, send, data, self._service.options.send_timeout_ms, is_last=is_last)
 
     def _token_error(self) -> bytes:
-        return encoded([self._error(access_ended().problem, self._sent_cursor)])
+        return encoded([self._error(access_ended(self._grant).problem, self._sent_cursor)])
 
     def _error(self, problem: Problem, cursor: str) -> Message:
         return Message("error", self._error_fields | problem.body, cursor)

@@ -80,6 +80,7 @@ async def read_server(request: ApiRequest) -> Response:
             "name": request.principal.name,
             "namespace": request.namespace,
             "roles": sorted(request.principal.roles),
+            **({"is_user": True} if request.principal.is_user else {}),
         }
     )
 

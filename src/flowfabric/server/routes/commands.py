@@ -243,7 +243,7 @@ async def _execute_batch(
     for part in parts:
         # A client that reads slowly decides when the later parts run.
         if answered and not request.service.tokens.holds(request.grant):
-            raise access_ended()
+            raise access_ended(request.grant)
         running = [commands[position] for position in part]
         work = engine.execute_many(
             running, request_ids=[ids[position] for position in part], namespace=namespace, actor=actor

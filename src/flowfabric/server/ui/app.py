@@ -1,7 +1,7 @@
 """The router for all paths under ``/ui``, and the sign-in routes.
 
 The web page has its own authentication: the API ignores the session cookie, and the page ignores bearer
-tokens.
+tokens. A user whom a proxy has signed in counts for both, and takes precedence over a session.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from starlette.routing import Route as StarletteRoute
 from starlette.routing import Router
 
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.server.auth import ANYONE, NOBODY
+from flowfabric.server.auth import ANYONE, NOBODY, Grant
 from flowfabric.server.problems import refused
 from flowfabric.server.request import GRANT, NO_STORE, PERMIT
 from flowfabric.server.telemetry import TEMPLATE
@@ -77,14 +77,20 @@ class WebPage:
 
 
 async def _admit(request: PageRequest) -> Response:
-    """Check the origin, the session and the role, in that order, and then call the route's function."""
-    http, roles = request.http, request.route.roles
-    if http.method == "POST" and not request.service.site.is_same_origin(request.headers):
+    """Check the user, the origin, the session and the role, in that order, and call the route's function."""
+    http, roles, service = request.http, request.route.roles, request.service
+    user = service.user_of(http.scope)
+    is_users_program = user is not None and request.headers.keys().isdisjoint((b"origin", b"sec-fetch-site"))
+    if http.method == "POST" and not (is_users_program or service.site.is_same_origin(request.headers)):
         raise refused(403, "This form was rejected because it was not sent from one of this server's pages.")
     request.check_head()
+    if user is not None:
+        http.scope[GRANT] = Grant(user)
+    elif roles and service.tokens:
+        http.scope[GRANT] = await grant_of(service, http)
     if roles:
-        grant = http.scope[GRANT] = await grant_of(request.service, http) if request.service.tokens else None
-        if request.service.tokens and grant is None:
+        grant = request.grant
+        if service.tokens and grant is None:
             return RedirectResponse(
                 request.url("sign-in", back=request.back if http.method == "POST" else request.here()), 303
             )
@@ -96,7 +102,7 @@ async def _admit(request: PageRequest) -> Response:
         if request.route.path == "/ui/" and not principal.may(roles):
             return RedirectResponse(request.url("inbox"), 303)
         principal.require(roles)
-        http.scope[PERMIT] = request.service.permit_for(principal)
+        http.scope[PERMIT] = service.permit_for(principal)
         request.now = (await request.engine.execute(ServerTimeArgs())).now_ms
     if http.method == "POST":
         await request.read_form()
@@ -110,7 +116,7 @@ async def ask_for_token(request: PageRequest) -> Response:
     When the user follows a link from another site, such as a chat, the browser omits the ``SameSite=Strict``
     session cookie. The form then reloads itself once, and the browser sends the cookie with that reload.
     """
-    if not request.service.tokens or await grant_of(request.service, request.http) is not None:
+    if request.grant or not request.service.tokens or await grant_of(request.service, request.http):
         return RedirectResponse(request.back, 303)
     is_from_here = request.http.headers.get("sec-fetch-site") in ("none", "same-origin")
     return request.render("sign_in", reload=not is_from_here and request.query("reloaded") is None)
