@@ -284,7 +284,7 @@ SERVER: Final = (
         variable="FF_TOKENS_FILE",
         rejects_empty=True,
         read=str,
-        summary="TOML file of accepted API tokens; reloaded when it changes, and on SIGHUP",
+        summary="TOML file of accepted API tokens, users and groups; reloaded when it changes, and on SIGHUP",
         has_flag=True,
     ),
     Setting(
@@ -293,6 +293,28 @@ SERVER: Final = (
         rejects_empty=True,
         read=str,
         summary="an additional API token with full access; set it in the environment, not on a command line",
+    ),
+    Setting(
+        name="user_header",
+        variable="FF_USER_HEADER",
+        rejects_empty=True,
+        read=str,
+        summary="header in which a [proxy](security.md#sign-in-through-a-proxy) names the user whom it has "
+        "signed in, such as `X-Forwarded-Email`; needs `FF_PROXY_SECRET`",
+    ),
+    Setting(
+        name="proxy_secret",
+        variable="FF_PROXY_SECRET",
+        rejects_empty=True,
+        read=str,
+        summary="secret of 32 characters or more that the proxy sends in `X-FlowFabric-Proxy-Secret`",
+    ),
+    Setting(
+        name="groups_header",
+        variable="FF_GROUPS_HEADER",
+        rejects_empty=True,
+        read=str,
+        summary="header in which the proxy lists the user's groups, separated by commas",
     ),
     Setting(
         name="insecure",

@@ -106,6 +106,7 @@ _GROUPS: Final[dict[frozenset[Role], tuple[str, ...]]] = {
         "list_top_spenders",
         "list_waitpoint_hmac_kids",
         "list_workers",
+        "log_export",
         "observe_signals",
         "ping",
         "preview_bulk",
@@ -295,7 +296,7 @@ def roles_for(operation: str) -> frozenset[Role]:
 
 
 def is_read(command: Command[Any]) -> bool:
-    """Return whether the role ``read`` may send a command, which therefore stores nothing."""
+    """Return whether the role ``read`` may send a command, which therefore changes no record."""
     return Role.READ in roles_for(operation_name(type(command)))
 
 
@@ -311,8 +312,8 @@ def as_principal(principal: Principal, command: C) -> C:
     """
     if principal.namespace is not None and type(command) in STORE_WIDE:
         raise Unauthorized(
-            "This operation affects all namespaces, but the token is bound to a single namespace. "
-            "Use a token from `flowfabric new-token --everywhere`."
+            f"This operation affects all namespaces, but the {principal.noun} is bound to a single "
+            "namespace. Use a token from `flowfabric new-token --everywhere`."
         )
     is_deletion = isinstance(command, StartBulkArgs) and command.act is BulkAct.DELETE
     if is_deletion and not principal.may(roles_for("delete_execution")):
@@ -343,7 +344,7 @@ def _confirming_only(command: C) -> C:
 def _own_name(principal: Principal, requested_name: str | None) -> str:
     if requested_name and requested_name != principal.name:
         raise Unauthorized(
-            f"This token may act only as {principal.name!r}. "
+            f"This {principal.noun} may act only as {principal.name!r}. "
             "Acting as another person requires the role operator."
         )
     return principal.name
