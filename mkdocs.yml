@@ -82,6 +82,7 @@ nav:
   - Operating:
       - stores.md
       - deployment.md
+      - kubernetes.md
       - monitoring.md
       - page.md
       - inspecting.md

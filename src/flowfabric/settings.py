@@ -117,6 +117,13 @@ def duration_ms(text: str) -> int:
         raise ValueError("a duration such as 500ms, 30s, 5m or 1h30m") from None
 
 
+def positive_duration_ms(text: str) -> int:
+    """Parse a duration other than zero into milliseconds."""
+    if not (milliseconds := duration_ms(text)):
+        raise ValueError("a duration above zero, such as 14m; leave it out for no limit")
+    return milliseconds
+
+
 def size_bytes(text: str) -> int:
     """Parse a size into bytes. ``512M`` and ``512MiB`` count in powers of 1024, and ``512MB`` of 1000."""
     match = re.fullmatch(r"([0-9]{1,15})b?|([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmgt])(i?b?)", text.lower())
@@ -538,6 +545,22 @@ WORKER: Final = (
         read=whole_number,
         default_shown="no limit",
         summary="number of calls after which a process of the pool is replaced",
+        has_flag=True,
+    ),
+    Setting(
+        name="max_idle",
+        variable="FF_MAX_IDLE",
+        read=duration_ms,
+        default_shown="no limit",
+        summary="time without a run after which the worker exits with 0; `0s` works off what is due",
+        has_flag=True,
+    ),
+    Setting(
+        name="max_time",
+        variable="FF_MAX_TIME",
+        read=positive_duration_ms,
+        default_shown="no limit",
+        summary="time after which the worker drains and exits with 0",
         has_flag=True,
     ),
     Setting(

@@ -824,6 +824,10 @@ def _supervision_options(verb: Parser) -> None:
     verb.add("--max-memory SIZE", text, shown="no limit")
     text = "replace a process of the pool after this many calls"
     verb.add("--max-process-runs N", text, values.positive, shown="no limit")
+    text = "exit with 0 after this long without a run; 0s works off what is due"
+    verb.add("--max-idle TIME", text, values.duration_ms, shown="no limit")
+    text = "after this long, drain and exit with 0"
+    verb.add("--max-time TIME", text, shown="no limit")
 
 
 def _process_options(verb: Parser) -> None:
