@@ -45,6 +45,12 @@ PANELS = (
         },
     ),
     Panel(
+        "Demand by lane",
+        "short",
+        {"{{lane}}": _greatest("ff_demand", "lane")},
+        "Runs that are running or could start now. An autoscaler sizes the workers by this number.",
+    ),
+    Panel(
         "Runs by state",
         "short",
         {"{{state}}": f"sum by (state) ({_greatest('ff_executions', 'lane', 'state')})"},

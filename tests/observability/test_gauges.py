@@ -52,6 +52,18 @@ async def read(app: FlowFabric) -> dict[tuple[str, ...], float]:
     return {(sample.gauge, *sample.labels.values()): sample.value for sample in samples}
 
 
+async def test_demand_is_counted_by_lane_before_sleeping_runs_use_up_the_limit(app, monkeypatch) -> None:
+    monkeypatch.setattr(gauges, "ROWS_MAX", 6)
+    await app.submit_many("remind", [None] * 9, delay=60)
+    await app.submit_many("resize", [None] * 3, lane="images")
+    claim = ClaimBatchArgs(lanes=("images",), worker_id="w", worker_instance_id="i", lease_ttl_ms=60_000)
+    await app.engine.execute(claim)
+    found = await read(app)
+    assert (found["ff_demand", "images"], found["ff_demand", "default"]) == (3, 0)
+    await app.pause_lane("images")
+    assert (await read(app))["ff_demand", "images"] == 1
+
+
 async def test_executions_are_counted_by_lane_and_state(app: FlowFabric) -> None:
     await app.submit_many("resize", [None] * 3, lane="images")
     await app.submit("resize", delay=60)

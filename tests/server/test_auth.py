@@ -6,6 +6,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from flowfabric import FlowFabric
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app, new_token, read_tokens
@@ -14,6 +15,7 @@ from flowfabric.server.permissions import OPERATION_ROLES, roles_for
 from flowfabric.server.routes import ROUTES, Route
 from flowfabric.server.routes.commands import operations
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing.conformance.lanes import OpenStore
 from tests.server.conftest import CREATION, EXECUTION, ID
 
 TOKENS = {role: f"token-of-{role}" for role in Role}
@@ -153,6 +155,16 @@ async def test_a_token_sees_its_own_namespace_only(client: httpx.AsyncClient, en
     assert hidden.json() == {"error": f"execution not found: {ID}"}
     page = await client.get("/v1/executions?partition=86", headers=bearer(TOKENS[Role.READ]))
     assert page.json()["executions"] == []
+
+
+async def test_demand_needs_a_role_that_reads_and_counts_the_tokens_namespace(client, engine) -> None:
+    async with FlowFabric(store=OpenStore(engine.store), namespace="other") as other:
+        await other.submit_many("resize", [None] * 2)
+    await client.post("/v1/executions", json=CREATION, headers=bearer(TOKENS[Role.SUBMIT]))
+    for role in Role:
+        answer = await client.get("/v1/view/demand?lane=default", headers=bearer(TOKENS[role]))
+        assert answer.status_code == 403 if role is Role.SIGNAL else answer.json() == {"demand": 1}
+    assert (await client.get("/v1/view/demand?lane=default")).status_code == 401
 
 
 async def test_a_token_cannot_name_another_namespace(client: httpx.AsyncClient) -> None:

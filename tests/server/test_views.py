@@ -56,6 +56,14 @@ async def test_executions_are_listed_and_filtered(client: httpx.AsyncClient) -> 
     assert len(first["executions"]) == 1
 
 
+async def test_demand_is_one_number_for_the_lane_that_is_named(client: httpx.AsyncClient) -> None:
+    await create(client)
+    assert await seen(client, "/v1/view/demand", lane="default") == {"demand": 1}
+    assert await seen(client, "/v1/view/demand", lane="def") == {"demand": 0}
+    for query in ("", "?lane=", "?lane=a%1Fb", "?lane=a&lane=b", "?lanes=default"):
+        assert (await client.get(f"/v1/view/demand{query}")).status_code == 400
+
+
 async def test_one_execution_is_seen_from_all_sides(client: httpx.AsyncClient, engine: Engine) -> None:
     waitpoint_id = await suspend(client, engine)
     assert (await seen(client, VIEW))["public_state"] == "suspended"

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from flowfabric.contracts.cursors import *
     from flowfabric.contracts.declarations import *
     from flowfabric.contracts.deletions import *
+    from flowfabric.contracts.demand import *
     from flowfabric.contracts.events import *
     from flowfabric.contracts.executions import *
     from flowfabric.contracts.explaining import *

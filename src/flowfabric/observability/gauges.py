@@ -22,12 +22,12 @@ from prometheus_client.registry import Collector
 from flowfabric import errors
 from flowfabric.core import indexes
 from flowfabric.core.indexes import SEPARATOR
-from flowfabric.core.records import Execution, Lane, WorkerRegistration, key_for, lane_identity
-from flowfabric.core.rules.lanes import GIVES_NO_WORK
+from flowfabric.core.records import Execution, WorkerRegistration, key_for
 from flowfabric.engine.duties.entries import entries_of
 from flowfabric.engine.duties.periods import current_duties
+from flowfabric.engine.operations.demand import count_demand
 from flowfabric.engine.operations.failing import count_left_markers
-from flowfabric.engine.operations.lists import load_all, members
+from flowfabric.engine.operations.lists import closed_lanes_among, group_of, load_all, members
 from flowfabric.engine.operations.retention_sweeps import SWEEPS
 from flowfabric.engine.operations.route_blockers import can_run
 from flowfabric.observability.metrics import Definition, Names
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from flowfabric.engine.duties.table import Duty
     from flowfabric.engine.engine import Engine
+    from flowfabric.engine.operations.lists import Row
     from flowfabric.stores.base import Store
 
 log = logging.getLogger("flowfabric.metrics")
@@ -69,6 +70,8 @@ _MEANINGS: Final = {
     "ff_queue_depth{lane}": "Runs that are waiting for a worker and can be claimed now.",
     "ff_queue_unserved{lane}": "The runs of `ff_queue_depth` that no live worker can claim, because none "
     "has their namespace, lane, handler, version and capabilities. Draining workers do not count.",
+    "ff_demand{lane}": "Runs that are running or could start now, with or without a live worker. "
+    "This is the number to scale workers on.",
     "ff_executions{lane,state}": "Unfinished runs by `state`: `eligible` (a worker can claim them), "
     "`delayed`, `blocked`, `active` (running) or `suspended`. "
     "A running run whose lease has expired also counts as `eligible`.",
@@ -183,10 +186,13 @@ async def read_store(engine: Engine, duties: Iterable[Duty], lanes: Names) -> li
     counts = Counts(engine.store, lanes)
     # Count these first, so that long queues cannot use up the limit on rows and silence the alert.
     held_back, failing = await counts.held_back(), await counts.failing(engine)
+    # Likewise, runs that sleep must not hide those that need a worker.
+    demand = await counts.demand(now)
     samples = [sample for state, index in STATES.items() for sample in await counts.by_lane(state, index)]
     samples += [
-        Sample("ff_held_back", {"lane": lane}, count)
-        for lane, count in (dict.fromkeys(lanes.known, 0) | held_back).items()
+        Sample(gauge, {"lane": lane}, count)
+        for gauge, totals in (("ff_held_back", held_back), ("ff_demand", demand))
+        for lane, count in (dict.fromkeys(lanes.known, 0) | totals).items()
     ]
     live = await engine.store.read_index(indexes.DUE_WORKER, "", after=(now, LAST), limit=WORKERS_MAX)
     silent = await engine.store.read_index(indexes.DUE_WORKER, "", upto=now, limit=WORKERS_MAX)
@@ -218,30 +224,56 @@ class Counts:
         self._store = store
         self._lanes = lanes
         self._rows_left = ROWS_MAX
+        self._counted: dict[tuple[str, str], int] = {}
+        self._scopes: dict[str, list[str]] = {}
         self.complete = True
         """Whether every count so far was exact, rather than cut off at a limit."""
         self.queues: dict[str, int] = {}
         """The lengths of the queues that ``ff_queue_depth`` has counted, by index scope."""
 
     async def of(self, index: str, scope: str) -> int:
-        """Count the rows in one scope of an index, stopping when the limit on rows is reached."""
+        """Count the rows in one scope of an index once, stopping when the limit on rows is reached."""
+        if (index, scope) not in self._counted:
+            limit = min(COUNT_MAX, self._rows_left)
+            count = await self._store.count_index(index, scope, limit=limit) if limit else 0
+            self._counted[index, scope] = count
+            self._spend(count, limit)
+        return self._counted[index, scope]
+
+    async def rows(self, index: str, scope: str, upto: int | None = None) -> list[Row]:
+        """Return the rows of one scope up to a sort value, stopping when the limit on rows is reached."""
         limit = min(COUNT_MAX, self._rows_left)
-        count = await self._store.count_index(index, scope, limit=limit) if limit else 0
-        self._rows_left -= count
-        self.complete = self.complete and count < limit
-        return count
+        rows = await self._store.read_index(index, scope, upto=upto, limit=limit) if limit else []
+        self._spend(len(rows), limit)
+        return rows
+
+    async def scopes(self, index: str) -> list[str]:
+        """List the first ``SCOPES_MAX`` scopes of an index once."""
+        if index not in self._scopes:
+            self._scopes[index] = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
+            self.complete = self.complete and len(self._scopes[index]) < SCOPES_MAX
+        return self._scopes[index]
+
+    async def demand(self, now: int) -> dict[str, int]:
+        """Count the executions that are running or could start now by lane, summed over all namespaces."""
+        totals: dict[str, int] = {}
+        for lane_id, count in (await count_demand(self._store, self, now)).items():
+            lane = self._lanes.of(lane_id)
+            totals[lane] = totals.get(lane, 0) + count
+        return totals
 
     async def by_lane(self, state: str, index: str) -> list[Sample]:
         """Count the executions in one state by lane, summed over all namespaces.
 
         Eligible executions are also the queue depth, unless their lane is paused or disabled.
         """
-        scopes = await self._scopes(index)
+        scopes = await self.scopes(index)
         # Start every known lane at zero, so that the gauge of a lane that has become empty does not
         # disappear.
         totals = dict.fromkeys(self._lanes.known, 0)
         depths = dict(totals)
-        stopped = await _stopped_lanes(self._store, scopes) if index == indexes.ELIGIBLE else set()
+        queues = scopes if index == indexes.ELIGIBLE else ()
+        stopped = await closed_lanes_among(self._store, map(group_of, queues))
         for scope in scopes:
             namespace, lane_id = scope.split(SEPARATOR)[:2]
             lane, count = self._lanes.of(lane_id), await self.of(index, scope)
@@ -260,7 +292,7 @@ class Counts:
     async def held_back(self) -> dict[str, int]:
         """Count the held-back executions by lane, summed over all namespaces."""
         totals: dict[str, int] = {}
-        for scope in await self._scopes(indexes.HELD_BACK):
+        for scope in await self.scopes(indexes.HELD_BACK):
             lane = self._lanes.of(scope.split(SEPARATOR)[1])
             totals[lane] = totals.get(lane, 0) + await self.of(indexes.HELD_BACK, scope)
         return totals
@@ -268,26 +300,14 @@ class Counts:
     async def failing(self, engine: Engine) -> int:
         """Count the failing executions of all namespaces."""
         total = 0
-        for namespace in await self._scopes(indexes.FAILING):
+        for namespace in await self.scopes(indexes.FAILING):
             marked = await self.of(indexes.FAILING, namespace)
             total += max(0, marked - await count_left_markers(engine, namespace))
         return total
 
-    async def _scopes(self, index: str) -> list[str]:
-        scopes = await self._store.index_scopes(index, "", limit=SCOPES_MAX)
-        self.complete = self.complete and len(scopes) < SCOPES_MAX
-        return scopes
-
-
-async def _stopped_lanes(store: Store, scopes: Iterable[str]) -> set[tuple[str, str]]:
-    """Return the namespace and name of each paused or disabled lane among those of the index scopes."""
-    keys = {key_for(Lane, lane_identity(*scope.split(SEPARATOR)[:2])) for scope in scopes}
-    rows = (await store.load(list(keys))).rows if keys else ()
-    return {
-        (lane.namespace, lane.lane_id)
-        for *_, lane in rows
-        if isinstance(lane, Lane) and lane.state in GIVES_NO_WORK
-    }
+    def _spend(self, rows: int, limit: int) -> None:
+        self._rows_left -= rows
+        self.complete = self.complete and rows < limit
 
 
 async def _unserved(store: Store, queues: dict[str, int], live: list[str], lanes: Names) -> list[Sample]:

@@ -218,7 +218,7 @@ async def list_executions(
 
 def may_hold(index: str, scope: str, state: PublicState, closed: frozenset[Group]) -> bool:
     """Return whether this scope of the index can contain executions that are in ``state``."""
-    if index in (indexes.DELAYED, indexes.BLOCKED) and _group_of(scope) in closed:
+    if index in (indexes.DELAYED, indexes.BLOCKED) and group_of(scope) in closed:
         return state is PublicState.WAITING
     if index == indexes.DELAYED:
         return state is PublicState.DELAYED
@@ -292,7 +292,7 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
     store, all_groups = engine.store, set[Group]()
     namespaces = set(await namespaces_in(engine, indexes.CREATED, envelope.namespace))
     if envelope.namespace is None:
-        namespaces.update(_group_of(scope)[0] for scope in await index_scopes_in(engine, indexes.LANES, None))
+        namespaces.update(group_of(scope)[0] for scope in await index_scopes_in(engine, indexes.LANES, None))
     for namespace, index in product(sorted(namespaces), LANE_INDEXES):
         in_index, lane = set[Group](), args.cursor
         while len(in_index) <= args.limit:
@@ -301,10 +301,10 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
             scopes = await store.index_scopes(
                 index, namespace + SEPARATOR, after=after, limit=SCOPES_PER_READ
             )
-            in_index.update(map(_group_of, scopes))
+            in_index.update(map(group_of, scopes))
             if len(scopes) < SCOPES_PER_READ:
                 break
-            _, lane = _group_of(scopes[-1])
+            _, lane = group_of(scopes[-1])
         all_groups |= in_index
     names = sorted({name for _, name in all_groups})
     page = tuple(names[: args.limit])
@@ -317,7 +317,8 @@ async def list_lanes(engine: Context, args: ListLanesArgs, envelope: Envelope) -
     )
 
 
-def _group_of(scope: str) -> Group:
+def group_of(scope: str) -> Group:
+    """Return the namespace and the lane with which an index scope begins."""
     namespace, lane_id = scope.split(SEPARATOR)[:2]
     return namespace, lane_id
 
@@ -330,12 +331,18 @@ async def _load_lanes(engine: Context, groups: Iterable[Group]) -> dict[Group, L
 async def lanes_set(engine: Context, namespace: str | None, lane_id: str | None = None) -> dict[Group, Lane]:
     """Load the lanes whose state an operator has set, in one namespace or in all."""
     scopes = await index_scopes_in(engine, indexes.LANES, namespace, lane_id)
-    return await _load_lanes(engine, [_group_of(scope) for scope in scopes])
+    return await _load_lanes(engine, [group_of(scope) for scope in scopes])
 
 
 def closed_lanes(lanes: dict[Group, Lane]) -> frozenset[Group]:
     """Return the lanes that are closed to claims."""
     return frozenset(group for group, lane in lanes.items() if lane.state in GIVES_NO_WORK)
+
+
+async def closed_lanes_among(store: RecordStore, groups: Iterable[Group]) -> frozenset[Group]:
+    """Return those of the lanes that are closed to claims."""
+    lanes = await load_all(store, Lane, {lane_identity(*group) for group in groups})
+    return closed_lanes({(lane.namespace, lane.lane_id): lane for lane in lanes})
 
 
 @operation(ScanEligibleArgs)
@@ -346,7 +353,7 @@ async def scan_eligible(engine: Context, args: ScanEligibleArgs, envelope: Envel
     """
     closed = closed_lanes(await lanes_set(engine, envelope.namespace, args.lane_id))
     all_scopes = await index_scopes_in(engine, indexes.ELIGIBLE, envelope.namespace, args.lane_id)
-    scopes = [scope for scope in all_scopes if _group_of(scope) not in closed]
+    scopes = [scope for scope in all_scopes if group_of(scope) not in closed]
     tag = "" if args.partition is None else f"{args.partition.key}:"
 
     async def keep(rows: list[Row]) -> list[ExecutionId]:

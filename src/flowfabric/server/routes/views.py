@@ -19,6 +19,7 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.contracts.children import ListChildrenArgs
 from flowfabric.contracts.counts import CountStatesArgs, CountVersionsArgs, ListFailureReasonsArgs
+from flowfabric.contracts.demand import ReadDemandArgs
 from flowfabric.contracts.events import FROM_START, EventsPage, ListEventsArgs
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.contracts.filters import ExecutionFilter, Since, state_condition
@@ -258,6 +259,7 @@ FLOW: Final = "/v1/view/flows/{flow_id}"
 
 view("/v1/view/executions", ListExecutionSummariesArgs, "List runs, newest first.", with_input=True)
 view("/v1/view/counts", CountStatesArgs, "Count runs by state and lane, with the load of each lane.")
+view("/v1/view/demand", ReadDemandArgs, "Count the runs of a lane that are running or could start now.")
 view("/v1/view/versions", CountVersionsArgs, "Count unfinished runs by handler and version.")
 view("/v1/view/reasons", ListFailureReasonsArgs, "Group failures by reason, most frequent first.")
 view("/v1/view/tallies", ReadTalliesArgs, "Read how many runs completed and failed in each minute.")

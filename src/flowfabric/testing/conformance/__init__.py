@@ -19,6 +19,7 @@ pytest.register_assert_rewrite(*(f"{__name__}.{name}" for name in submodule_name
 from flowfabric.testing.conformance.budgets import BudgetConformance  # noqa: E402
 from flowfabric.testing.conformance.commands import CommandConformance  # noqa: E402
 from flowfabric.testing.conformance.declarations import DeclarationConformance  # noqa: E402
+from flowfabric.testing.conformance.demand import DemandConformance  # noqa: E402
 from flowfabric.testing.conformance.events import FeedConformance  # noqa: E402
 from flowfabric.testing.conformance.failing import FailingConformance  # noqa: E402
 from flowfabric.testing.conformance.fences import FenceConformance  # noqa: E402
@@ -47,6 +48,7 @@ __all__ = [
     "CommandConformance",
     "DeathConformance",
     "DeclarationConformance",
+    "DemandConformance",
     "FailingConformance",
     "FeedConformance",
     "FenceConformance",
@@ -84,6 +86,7 @@ class StoreConformance(
     RetentionConformance,
     StoredPeriodsConformance,
     RouteBlockerConformance,
+    DemandConformance,
     FailingConformance,
     HeldBackConformance,
     LaneConformance,

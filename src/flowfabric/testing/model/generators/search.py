@@ -18,6 +18,7 @@ from flowfabric.contracts.counts import (
     CountVersionsArgs,
     ListFailureReasonsArgs,
 )
+from flowfabric.contracts.demand import ReadDemandArgs, ReadPendingWorkArgs
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.flows import ListRecentFlowsArgs, ReadFlowGraphArgs, ReplayFlowArgs
 from flowfabric.contracts.forks import ForkExecutionArgs
@@ -64,6 +65,16 @@ def count_states(draw: Draw) -> CountStatesArgs:
 @generator(CountVersionsArgs)
 def count_versions(draw: Draw) -> CountVersionsArgs:
     return CountVersionsArgs()
+
+
+@generator(ReadDemandArgs)
+def read_demand(draw: Draw) -> ReadDemandArgs:
+    return ReadDemandArgs(lane=LANE)
+
+
+@generator(ReadPendingWorkArgs)
+def read_pending_work(draw: Draw) -> ReadPendingWorkArgs:
+    return ReadPendingWorkArgs(lanes=(LANE,))
 
 
 @generator(ListFailureReasonsArgs)
