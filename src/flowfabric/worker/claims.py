@@ -16,6 +16,8 @@ class ClaimState:
     """When the claim in flight was sent, on the monotonic clock, or None if there is none."""
     has_succeeded: bool = False
     """Whether any claim has succeeded, even one that returned no work."""
+    claimed: int = 0
+    """The number of runs that all claims have returned."""
     is_failing: bool = False
     """Whether the latest claim has failed."""
     stuck_since: float | None = None

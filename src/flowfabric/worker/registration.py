@@ -62,6 +62,11 @@ class Registration:
         self._replaced: set[str] = set()
         """The handler kinds that were replaced since the worker last registered."""
 
+    @property
+    def is_registered(self) -> bool:
+        """Whether the store knows the worker's present details, and has been sent its schedules."""
+        return self._is_registered
+
     async def publish(self) -> None:
         """Publish the handler declarations before the first claim.
 

@@ -48,6 +48,7 @@ from flowfabric.worker.executor import install_executor
 from flowfabric.worker.handler_slots import HandlerSlots
 from flowfabric.worker.heartbeat import Heartbeat
 from flowfabric.worker.isolation import isolation_here
+from flowfabric.worker.lifetime import IdleWatch, stop_at_time
 from flowfabric.worker.limits import Limits
 from flowfabric.worker.registration import Registration
 from flowfabric.worker.release import release_of, source_digest_of, with_revisions
@@ -126,6 +127,10 @@ class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The resident size of this process above which the worker drains and stops."""
     max_process_runs: Annotated[int, Meta(ge=1)] | None = None
     """The number of calls after which a process of the pool is replaced."""
+    max_idle_s: Annotated[float, Meta(ge=0)] | None = None
+    """How long the worker may have no run before it stops. It first works off everything that is due."""
+    max_time_s: Annotated[float, Meta(gt=0)] | None = None
+    """How long after its start the worker drains and stops. The drain comes on top of this time."""
 
     def __post_init__(self) -> None:
         try:
@@ -392,11 +397,13 @@ class Worker:
         return self._probes
 
     async def _work(self) -> None:
+        started_at = time.monotonic()
         await self._runner.start()  # A worker registers only once it can run handlers.
         deadline = self.deadline
         heartbeat = asyncio.create_task(self._heartbeat.run(), name="flowfabric heartbeat")
         registration = asyncio.create_task(self._registration.run(), name="flowfabric registration")
         chores = [asyncio.create_task(self._watch_slots(), name="flowfabric slots")]
+        chores += self._watch_lifetime(started_at)
         if self._sweeps_blobs and self._engine.codecs is not None:
             from flowfabric.engine.blob_sweeps import sweep_daily  # noqa: PLC0415 - imports all rules
 
@@ -467,6 +474,32 @@ class Worker:
                 logged = state.stuck_since
                 advice = "Restart it, and give blocking calls a timeout of their own"
                 log.error("worker %s can start no run, because %s. %s", self.instance_id, STUCK, advice)
+
+    def _watch_lifetime(self, started_at: float) -> list[asyncio.Task[None]]:
+        """Start the tasks that stop the worker at ``max_time_s`` and ``max_idle_s``."""
+
+        def stop(reason: str) -> None:
+            if not self._claims.has_ended:
+                log.info("worker %s drains and stops, because %s", self.instance_id, reason)
+                self.stop()
+
+        def is_occupied() -> bool:
+            is_ready = self._registration.is_registered and not self._claim_obstacle()
+            return bool(self._running or self._slots.taken) or not is_ready
+
+        watches = []
+        if self.options.max_time_s is not None:
+            watches.append(stop_at_time(self.options.max_time_s, started_at, stop))
+        if self.options.max_idle_s is not None:
+            idle = IdleWatch(
+                self._engine,
+                self._namespace,
+                self._claims,
+                is_occupied=is_occupied,
+                offer=lambda: self._claim_args,
+            )
+            watches.append(idle.stop_when_idle(self.options.max_idle_s, stop))
+        return [asyncio.create_task(watch, name="flowfabric lifetime") for watch in watches]
 
     def _wake_up(self) -> None:
         """Wake the worker's main loop because a slot has become free.
@@ -576,6 +609,7 @@ class Worker:
                     state.asked_at, state.is_failing = None, True
                 else:
                     state.has_succeeded, state.is_failing = True, False
+                    state.claimed += len(result.claims)
                     if self._handler_slots.pools:
                         limited = sum(one.execution_kind in command.process_kinds for one in result.claims)
                         self._has_ended_early = limited >= command.process_limit

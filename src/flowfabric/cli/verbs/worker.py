@@ -1,4 +1,4 @@
-"""The ``worker`` subcommand, which runs an app's handlers until it receives a stop signal."""
+"""The ``worker`` subcommand, which runs an app's handlers until a stop signal or a limit."""
 
 from __future__ import annotations
 
@@ -170,6 +170,8 @@ async def _run_worker(
     options = {name: settings[name] for name in (*names, *names_of_limits, *names_of_cache)} | {
         "max_memory_bytes": settings["max_memory"],
         "resident_idle_s": settings["resident_idle"] and settings["resident_idle"] / 1_000,
+        "max_idle_s": settings["max_idle"] and settings["max_idle"] / 1_000,
+        "max_time_s": settings["max_time"] and settings["max_time"] / 1_000,
         "capabilities": frozenset(settings["capabilities"] or ()),
         "lease_ttl_ms": settings["lease_ttl"],
         "drain_timeout_s": settings["drain_timeout"] and settings["drain_timeout"] / 1_000,
