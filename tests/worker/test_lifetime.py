@@ -10,12 +10,13 @@ import pytest
 from flowfabric import Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts.demand import ReadDemandArgs, ReadPendingWorkArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, IssueClaimGrantArgs
+from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.engine.operations import backend
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
 from flowfabric.server.routes.commands import operations
 from flowfabric.stores.memory import MemoryStore
-from flowfabric.testing import ManualClock
+from flowfabric.testing import ManualClock, simulate
 from flowfabric.worker import lifetime
 from tests.support.backends import backend_params
 from tests.support.polling import until
@@ -189,6 +190,32 @@ async def test_a_claim_that_is_answered_late_is_not_handed_back(direct, monkeypa
     intercept(direct, monkeypatch, ReadPendingWorkArgs, ask)
     await (running := asyncio.create_task(work_off(direct)))
     assert await runs[0].state() == "completed"
+
+
+async def test_a_worker_is_not_idle_before_it_has_registered(direct, monkeypatch):
+    """Its registration unblocks the runs that wait for a capable worker."""
+
+    async def register(execute):
+        await asyncio.wait([running], timeout=0.03)
+        registered.append(not running.done())
+        return await execute()
+
+    registered = []
+    intercept(direct, monkeypatch, RegisterWorkerArgs, register)
+    await (running := asyncio.create_task(work_off(direct)))
+    assert registered[:1] == [True]
+
+
+async def test_the_worker_of_a_simulation_stays():
+    app = FlowFabric()
+
+    @app.handler
+    async def remind(task: Task) -> str:
+        await task.sleep(3_600)
+        return "done"
+
+    async with simulate(app, max_idle_s=0, max_time_s=1e-9):
+        assert await (await app.submit(remind)).result() == "done"
 
 
 async def test_a_worker_is_not_idle_while_its_store_does_not_answer(direct, monkeypatch, caplog):

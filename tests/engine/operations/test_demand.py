@@ -1,10 +1,13 @@
 """The cost of reading a lane's demand, and the duties for which an idle worker waits."""
 
 from flowfabric import FlowFabric
-from flowfabric.contracts.demand import ReadDemandArgs
+from flowfabric.contracts.demand import ReadDemandArgs, ReadPendingWorkArgs
+from flowfabric.core.indexes import DUE_EXECUTION
 from flowfabric.engine.duties.table import DUTIES
+from flowfabric.engine.notifications.topics import due_topic
 from flowfabric.engine.operations import demand
 from flowfabric.stores.memory import MemoryStore
+from flowfabric.testing.harness import LANE, Bed
 from flowfabric.testing.stores import StoreAround
 
 
@@ -37,6 +40,16 @@ async def test_runs_that_only_sleep_cost_nothing_and_the_count_has_a_limit(monke
         costs.append(store.cost)
     await app.stop()
     assert costs[0] == costs[1] < 20
+
+
+async def test_asking_for_pending_work_wakes_a_duty_only_if_it_has_due_entries():
+    async with Bed(MemoryStore()) as bed:
+        await bed.create(delay_until=bed.clock.now_ms + 1_000)
+        with bed.engine.notifier.subscribe(due_topic(DUE_EXECUTION)) as duty:
+            for is_due in (False, True):
+                await bed.execute(ReadPendingWorkArgs(lanes=(LANE,)))
+                assert duty.event.is_set() == is_due
+                bed.clock.advance(1_000)
 
 
 def test_an_idle_worker_waits_for_each_duty_that_can_make_a_run_claimable():

@@ -396,7 +396,8 @@ class Simulation:
         }
         app._engines.simulated = self._worker_engine
         try:
-            worker = app.worker(**defaults | self._options)
+            # This worker stands for all that a platform would start, and real time must not end it.
+            worker = app.worker(**defaults | self._options | {"max_idle_s": None, "max_time_s": None})
         finally:
             app._engines.simulated = self._app_engine
         self._final_reruns = worker._runner.rerun_at_end() if self._is_strict else None
