@@ -221,4 +221,5 @@ def shown_store(durability: Durability | None, url: str) -> str:
     assert durability is not None
     where = durability.settings.get("path") or address_of(url)
     survives = SURVIVES.get(durability.level, "a level unknown to this version")
-    return f"{durability.store} {where}, durability {durability.level} ({survives})"
+    kind = "redis" if "redis_version" in durability.settings else durability.store
+    return f"{kind} {where}, durability {durability.level} ({survives})"
