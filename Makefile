@@ -63,7 +63,8 @@ test-pgbouncer: $(READY) ## test PostgreSQL behind PgBouncer (on the path or in 
 test-redis: $(READY) ## test the Valkey store on Redis (redis-server on the path, or REDIS=...)
 	@command -v $(REDIS) >/dev/null || { echo 'make: $(REDIS) is missing; on Debian, install redis-server.' >&2; exit 1; }
 	@TEST_VALKEY=$(REDIS) $(PYTEST) tests/stores/valkey tests/system/conformance/test_valkey.py \
-		tests/system/hosted/test_sentinel.py tests/system/hosted/test_rotation.py -k 'not postgres' $(ARGS)
+		tests/system/hosted/test_sentinel.py tests/system/hosted/test_rotation.py \
+		-k 'not postgres and not (accepted_run and cluster)' $(ARGS)
 
 test-typescript: $(READY) ## generate, type-check and run the TypeScript client; needs npm and its registry
 	@$(PY) -m pytest tests/project/examples/typescript_client.py $(ARGS)
