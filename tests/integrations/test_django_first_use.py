@@ -56,6 +56,9 @@ def within(ff):
 
 USES = {
     "run": approve,
+    "retention": lambda ff: ff.retention(),
+    "set_retention": lambda ff: ff.set_retention(60, failed_retention=60),
+    "unset_retention": lambda ff: ff.unset_retention(),
     "approvals": lambda ff: list(ff.approvals()),
     "budget": lambda ff: ff.budget("tokens"),
     "create_budget": lambda ff: ff.create_budget("tokens", hard={"tokens": 1}),
