@@ -388,3 +388,16 @@ async def test_the_secret_is_in_no_response_and_no_log(engine, caplog):
         ]
     assert "ms ada" in caplog.text
     assert SECRET not in caplog.text + "".join(f"{one.headers.raw}{one.text}" for one in responses)
+
+
+@pytest.mark.parametrize(("destination", "status"), [("iframe", 403), ("object", 403), ("document", 200)])
+async def test_another_site_can_link_to_an_export_but_not_embed_it(client, destination, status):
+    fetch = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": destination}
+    assert (await client.get("/v1/view/export", headers=signed_in("ada") | fetch)).status_code == status
+
+
+async def test_a_forged_prefix_leads_nowhere_from_the_route_for_answer_links(client):
+    token = {"Authorization": "Bearer token-of-ci"}
+    for prefix, is_served in (("/w/x", False), ("/flows", True)):
+        response = await client.get(f"{prefix}/v1/server", headers=token | {"X-Forwarded-Prefix": prefix})
+        assert response.is_success == is_served

@@ -112,3 +112,17 @@ async def test_a_client_finds_the_engine_behind_the_server() -> None:
     async with serving() as (_, port), HttpEngine(f"http://127.0.0.1:{port}") as engine:
         assert engine.durability is not None
         assert engine.durability.store == "memory"
+
+
+async def test_a_trailer_is_no_header(tmp_path) -> None:
+    """A proxy that removes a client's headers may still pass its trailers on."""
+    (tokens := tmp_path / "tokens.toml").write_text('[[user]]\nname = "ada"\n')
+    head = b"GET /v1/server HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n"
+    head += b"X-FlowFabric-Proxy-Secret: " + b"s" * 32 + b"\r\n"
+    user = b"X-User: ada\r\n"
+    async with serving(FF_TOKENS_FILE=str(tokens), FF_USER_HEADER="X-User", FF_PROXY_SECRET="s" * 32) as (
+        _,
+        port,
+    ):
+        assert b" 200" in await first_line(port, head + user + b"\r\n0\r\n\r\n")
+        assert b" 401" in await first_line(port, head + b"\r\n0\r\n" + user + b"\r\n")

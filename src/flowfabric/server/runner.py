@@ -150,6 +150,11 @@ class GuardedProtocol(HttpToolsProtocol):
         self._is_arriving = self._is_in_head = True
         self.scope[ABORT] = self._abort  # type: ignore[typeddict-unknown-key]
 
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Ignore trailers. uvicorn would add them to the headers, which a sign-in proxy has vouched for."""
+        if self._is_in_head:
+            super().on_header(name, value)
+
     def on_headers_complete(self) -> None:
         """Cancel the header timeout and validate the HTTP version.
 

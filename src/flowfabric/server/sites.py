@@ -39,6 +39,7 @@ class Site:
         names = ("localhost", "*.localhost", socket.gethostname(), public.hostname, *options.allowed_hosts)
         self._names = frozenset(host_name(name) for name in names if name)
         self._is_exposed = options.insecure
+        self._has_sign_in_proxy = options.proxy is not None
         self._origin = f"{public.scheme}://{public.netloc.lower()}".removesuffix(
             _DEFAULT_PORTS.get(public.scheme, "")
         )
@@ -73,7 +74,12 @@ class Site:
         Raises:
             Unauthorized: the origin is not allowed.
         """
-        if self._is_cross_origin(scope, headers, self._cors_origins - {"*"}):
+        is_embedded = (
+            headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site")
+            and b"origin" not in headers
+            and headers.get(b"sec-fetch-dest", b"document") != b"document"
+        )
+        if is_embedded or self._is_cross_origin(scope, headers, self._cors_origins - {"*"}):
             raise Unauthorized(
                 "This request was signed in by a proxy, but comes from another origin. Set FF_PUBLIC_URL to "
                 "the proxy's address, or name the page's origin in FF_CORS_ORIGINS, where * is not enough."
@@ -101,6 +107,8 @@ class Site:
         root = scope.get("root_path", "").rstrip("/")
         if not root:
             forwarded = headers.get(b"x-forwarded-prefix", b"").decode("latin-1").rstrip("/")
+            if self._has_sign_in_proxy and forwarded.startswith("/w/"):
+                forwarded = ""  # Answer links bypass the sign-in, so nothing else may be reached below them.
             root = forwarded if forwarded and _PREFIX.fullmatch(forwarded) else self._prefix
             # If one of the server's own paths starts with the prefix, it is impossible to tell whether the
             # proxy has stripped the prefix. Assume that it has.
