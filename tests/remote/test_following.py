@@ -18,7 +18,7 @@ TOKEN = "t" * 40
 @pytest.mark.parametrize("namespace", ["default", None])
 async def test_each_kind_of_update_wakes_the_follower(namespace, tmp_path, monkeypatch):
     token = entry_for(TOKEN, "app", (Role.ADMIN,), namespace)
-    monkeypatch.setattr("flowfabric.server.settings.read_tokens", lambda _: [token])
+    monkeypatch.setattr("flowfabric.server.settings.read_tokens_and_users", lambda _: ((token,), ()))
     monkeypatch.setattr(
         "tests.engine.fleet.read_settings",
         lambda flags, *rest: read_settings({**flags, "tokens": str(tmp_path / "tokens.toml")}, *rest),
