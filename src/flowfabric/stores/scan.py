@@ -6,12 +6,14 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from flowfabric.core.indexes import NAMES, IndexRow
+from flowfabric.core.records import RunLog, StreamMeta
+from flowfabric.core.streams import stream_keys
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Coroutine, Iterable
 
     from flowfabric.core.events import StoredEvent
-    from flowfabric.core.records import Key
+    from flowfabric.core.records import Key, Record
     from flowfabric.core.work import Frame
     from flowfabric.stores.base import Store
 
@@ -80,6 +82,15 @@ async def all_events(store: Store, execution_id: str | None = None) -> AsyncIter
         if len(page) < PAGE:
             return
         after = page[-1].sequence
+
+
+def streams_of(record: Record) -> list[str]:
+    """Return the keys of the streams that belong to a record. A store cannot list its streams."""
+    if isinstance(record, StreamMeta):
+        return list(stream_keys(record.execution_id, record.attempt_index))
+    if isinstance(record, RunLog):
+        return [record.stream(attempt.attempt_index) for attempt in record.attempts]
+    return []
 
 
 async def all_frames(store: Store, stream: str) -> AsyncIterator[Frame]:

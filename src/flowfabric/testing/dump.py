@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from flowfabric.core.records import Execution, Key, Record, RunLog, StreamMeta
-from flowfabric.core.streams import stream_keys
-from flowfabric.stores.scan import all_events, all_frames, all_rows, key_pages
+from flowfabric.core.records import Execution, Key, Record
+from flowfabric.stores.scan import all_events, all_frames, all_rows, key_pages, streams_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -26,12 +25,7 @@ async def dump(store: Store) -> Dump:
     through the records of their streams.
     """
     records = {key: record async for key, record in all_records(store)}
-    streams: list[str] = []
-    for record in records.values():
-        if isinstance(record, StreamMeta):
-            streams += stream_keys(record.execution_id, record.attempt_index)
-        elif isinstance(record, RunLog):
-            streams += [record.stream(attempt.attempt_index) for attempt in record.attempts]
+    streams = [stream for record in records.values() for stream in streams_of(record)]
     return {
         "records": {key: _to_builtins(records[key]) for key in sorted(records)},
         "rows": sorted([row async for row in all_rows(store)]),
