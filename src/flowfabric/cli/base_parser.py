@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import copy
+import re
 import sys
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeAlias
@@ -85,6 +86,9 @@ class Parser(argparse.ArgumentParser):
         """Print a one-line usage error that points to ``--help``, and exit."""
         from flowfabric.util.escapes import escape_line
 
+        if message.startswith("unrecognized arguments:"):
+            # `copy SOURCE TARGET` is a likely slip, and the rest of a URL may contain a password.
+            message = re.sub(r"://.*", "://…", message, flags=re.DOTALL)
         print(f"error: {escape_line(message)}. See '{self.prog} --help'. [usage]", file=sys.stderr)
         raise SystemExit(USAGE)
 
