@@ -39,7 +39,8 @@ Their subclasses, in contrast, are genuine refusals of a command.
 
 OUTDATED: Final = (
     "The store was upgraded by a newer version of FlowFabric while this process had it open. Upgrade "
-    "FlowFabric here too, and restart the process."
+    "FlowFabric here too, and restart the process. If `flowfabric copy` has moved the store instead, restart "
+    "the process with the new URL."
 )
 
 LOCKED_RETRY_S: Final = 0.1

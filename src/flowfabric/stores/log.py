@@ -45,6 +45,8 @@ _ZLIB: Final = b"\x78"
 """The first byte of zlib data. No msgpack array or map starts with this byte."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Event | list[Event | None]).decode
+EMPTY_ENTRY: Final = _encode([])
+"""What trimming leaves of a damaged entry."""
 
 
 class Entry(NamedTuple):
@@ -279,7 +281,7 @@ class PackedLog(ABC):
                 if last <= upto and not (spared and spared[0][0] == last):
                     # Empty the entry instead of deleting it: the index still lists it under topics that
                     # can no longer be determined.
-                    rewrites.append(Rewrite(last, _pack([]), set(family_topics(list(Family))), data))
+                    rewrites.append(Rewrite(last, EMPTY_ENTRY, set(family_topics(list(Family))), data))
             else:
                 kept = [
                     None if event and after < sequence <= upto and event.family not in sparing else event

@@ -93,9 +93,10 @@ class Statements:
     Args:
         schema: the quoted name of the schema.
         store_format: the schema's format. In an earlier format, only the statements that read work.
+        fence_id: the id of the fence through which commits are sent, or 0.
     """
 
-    def __init__(self, schema: str, *, store_format: int = STORE_FORMAT) -> None:
+    def __init__(self, schema: str, *, store_format: int = STORE_FORMAT, fence_id: int = 0) -> None:
         self.schema = schema
         self.trimmed_events: Final = f"SELECT trimmed_event FROM {schema}.state"
         # Read the newest `tick` row by scanning the index backwards. Dead row versions have lower numbers, so
@@ -131,7 +132,7 @@ class Statements:
             f"SELECT coalesce(sum(upper(gap) - lower(gap)), 0) FROM {schema}.state, "
             "unnest(skipped_events * int8multirange(int8range(trimmed_event, NULL, '()'))) AS gap"
         )
-        self.write_commit: Final = f"SELECT * FROM {schema}.store_records($1::text::jsonb, $2)"
+        self.write_commit: Final = f"SELECT * FROM {schema}.{commit_function(fence_id)}($1::text::jsonb, $2)"
         # The base leaps after a failover or a restore. Restoring only the rows rewrites the database's mark.
         self.read_era: Final = (
             f"SELECT max(version_base + mark.xmin::text::bigint) FROM {schema}.state, "
@@ -338,6 +339,11 @@ class Statements:
             f"SELECT ctid FROM {self.schema}.log_topic WHERE topic = gone.topic AND sequence = gone.sequence"
             ") FROM moved, unnest($6::bigint[], $7::text[]) AS gone (sequence, topic)))"
         ), values
+
+
+def commit_function(fence_id: int) -> str:
+    """Return the name of the commit function behind a fence, or without one if the id is 0."""
+    return f"store_records_{fence_id}" if fence_id else "store_records"
 
 
 def _merged(parts: list[str], order: str) -> str:

@@ -39,6 +39,7 @@ import asyncpg
 import msgspec
 
 from flowfabric import errors
+from flowfabric.stores.fences import FENCE_MIGRATION, parse_fence
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.tables import MOVE_EXECUTIONS
@@ -526,7 +527,9 @@ async def migrate_schema(
 async def _pending(connection: Any, settings: Settings, migrations: tuple[Migration, ...]) -> list[Migration]:
     """Verify the checksums of the applied migrations, and return the migrations not yet applied."""
     known = {migration.number: migration for migration in migrations}
-    applied = await _applied_checksums(connection, settings)
+    applied = await applied_checksums(connection, settings)
+    if FENCE_MIGRATION in applied:
+        raise parse_fence(applied[FENCE_MIGRATION]).refusal(settings.label)
     for number, checksum in applied.items():
         if number not in known:
             raise errors.StoreUnusable(
@@ -542,7 +545,8 @@ async def _pending(connection: Any, settings: Settings, migrations: tuple[Migrat
     return [migration for migration in migrations if migration.number not in applied]
 
 
-async def _applied_checksums(connection: Any, settings: Settings) -> dict[int, str]:
+async def applied_checksums(connection: Any, settings: Settings) -> dict[int, str]:
+    """Return the checksum of each applied migration, by its number."""
     tables = {
         row["table_name"]
         for row in await connection.fetch(

@@ -35,6 +35,7 @@ from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.adapters import client_of
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.errors import is_retryable
+from flowfabric.stores.postgres.fence import SchemaFences
 from flowfabric.stores.postgres.heads import Heads
 from flowfabric.stores.postgres.locks import Suspects
 from flowfabric.stores.postgres.log import PendingCommits
@@ -137,6 +138,7 @@ class PostgresStore(PackedLog):
         self._allow_clock_offset = allow_clock_offset
         self._upgrade = upgrade
         self._format = STORE_FORMAT
+        self._fence_id = 0
         self._waits_for_standby = False
         self._statements = Statements(quoted(schema))
         self._connections = Connections(self.settings)
@@ -171,16 +173,17 @@ class PostgresStore(PackedLog):
         await self._connections.open()
         # Only a command that reads opens a store without its upgrade, and it may have a read-only role.
         durability = await attest(self._connections, self._required_level, needs_writes=self._upgrade)
-        self._format = STORE_FORMAT if self._upgrade else await readable_format(self._connections)
-        if self._format == STORE_FORMAT:
-            await migrate_schema(self._connections)
+        if not self._fence_id:
+            self._format = STORE_FORMAT if self._upgrade else await readable_format(self._connections)
+            if self._format == STORE_FORMAT:
+                await migrate_schema(self._connections)
         schema = self.settings.schema
         ((is_own, self._created_at),) = await self._connections.fetch(
             f"SELECT {has_own_functions('$1')}, {created_at(quoted(schema))}", schema
         )
         if not is_own:
             raise renamed_schema(self.settings)
-        self._statements = Statements(quoted(self.settings.schema), store_format=self._format)
+        self._statements = Statements(quoted(schema), store_format=self._format, fence_id=self._fence_id)
         await self._require_no_clock_offset()
         ((self._era,),) = await self._connections.fetch(self._statements.read_era)
         # Locks and semaphores are bound to one event loop, and the store may be reopened on another.
@@ -494,6 +497,14 @@ class PostgresStore(PackedLog):
             return None
         created = None if self._changes is None else self._created_at
         return BorrowedDatabase(client, id(connection), self._connections.settings, self.clock, created)
+
+    def fences(self) -> SchemaFences:
+        """Return the access to this store's fence; see ``MovableStore``."""
+        return SchemaFences(self.settings)
+
+    def pass_fence(self, fence_id: int) -> None:
+        """Let the next ``open`` pass a target's fence; see ``MovableStore``."""
+        self._fence_id = fence_id
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""

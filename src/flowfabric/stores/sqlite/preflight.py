@@ -12,6 +12,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.sqlite import filesystem
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Driver, default_driver, is_safe_to_share
+from flowfabric.stores.sqlite.fence import pass_fence
 from flowfabric.stores.sqlite.identity import FileIdentity, log_bytes, require_own_log
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.records import read_state
@@ -88,6 +89,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     busy_timeout_ms: int
     allow_clock_offset: bool
     upgrade: bool = True
+    fence_id: int = 0
+    """The id of the fence through which the file is opened, or 0; see ``fence.py``."""
 
 
 def pending(path: str, driver: Driver | None = None) -> list[Migration]:
@@ -208,9 +211,11 @@ def _open_writer(
         require_own_log(path, settings.driver, lock)
     connection = settings.driver.connect(path)
     try:
-        count = len(MIGRATIONS) if settings.upgrade else _migrations_without_upgrade(connection, path)
-        view = EARLIER_VIEWS.get(count)
-        migrate_connection(connection, path, MIGRATIONS[:count])
+        view = None
+        if not settings.fence_id:
+            count = len(MIGRATIONS) if settings.upgrade else _migrations_without_upgrade(connection, path)
+            view = EARLIER_VIEWS.get(count)
+            migrate_connection(connection, path, MIGRATIONS[:count])
         for pragma in (
             f"synchronous = {settings.synchronous}",
             # On macOS, SQLite flushes the drive's cache only if the two fullfsync pragmas are set. On other
@@ -226,6 +231,8 @@ def _open_writer(
             rows_with_retry(connection, f"PRAGMA {pragma}", path)
         if view is not None:
             rows_with_retry(connection, view, path)
+        if settings.fence_id:
+            pass_fence(connection, path, settings.fence_id)
         if lock is not None:
             identity = FileIdentity(path, connection)
             lock.note = str(identity)
@@ -261,6 +268,8 @@ def _open_reader(settings: Settings, *, busy_timeout_ms: int, view: str | None) 
             rows_with_retry(connection, f"PRAGMA {pragma}", settings.path)
         if view is not None:
             rows_with_retry(connection, view, settings.path)
+        if settings.fence_id:
+            pass_fence(connection, settings.path, settings.fence_id)
         rows_with_retry(connection, "PRAGMA query_only = 1", settings.path)
     except BaseException:
         connection.close()

@@ -32,6 +32,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.clock import host_clock_ms
+from flowfabric.stores.fences import FENCE_MIGRATION, parse_fence
 from flowfabric.stores.sqlite.driver import Busy
 from flowfabric.stores.tables import MOVE_EXECUTIONS
 
@@ -304,7 +305,9 @@ def pending_migrations(
 ) -> list[Migration]:
     """Verify the checksums of the applied migrations, and return the migrations not yet applied."""
     known = {migration.number: migration for migration in migrations}
-    applied = _applied_checksums(connection, path)
+    applied = applied_checksums(connection, path)
+    if FENCE_MIGRATION in applied:
+        raise parse_fence(applied[FENCE_MIGRATION]).refusal(path)
     for number, checksum in applied.items():
         if number not in known:
             raise errors.StoreUnusable(
@@ -319,7 +322,8 @@ def pending_migrations(
     return [migration for migration in migrations if migration.number not in applied]
 
 
-def _applied_checksums(connection: Connection, path: str) -> dict[int, str]:
+def applied_checksums(connection: Connection, path: str) -> dict[int, str]:
+    """Return the checksum of each applied migration, by its number."""
     if not rows_with_retry(connection, "SELECT 1 FROM sqlite_master WHERE name = 'migration'", path):
         return {}
     rows = rows_with_retry(connection, "SELECT +number, +checksum FROM migration ORDER BY number", path)

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 SLOTS: Final = 16_384
 STATE: Final = "state_6"
 """The name of the key of a shard's state. Each store format has its own; see ``upgrade.py``."""
+FENCED_STATE: Final = "copy_"
+"""The start of that key's name behind a fence, before the fence's id; see ``fence.py``."""
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
 """The byte that terminates the scope name, which is the first part of an encoded index row.
@@ -103,7 +105,7 @@ class Shards:
     """
 
     def __init__(self, prefix: str, count: int, *, state: str = STATE) -> None:
-        self.is_earlier_format: Final = state != STATE
+        self.is_earlier_format: Final = state != STATE and not state.startswith(FENCED_STATE)
         self.all: Final = [Keys(prefix, shard, state) for shard in range(count)]
         self.home: Final = self.all[0]
         self.is_single: Final = count == 1

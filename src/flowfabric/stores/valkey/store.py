@@ -32,6 +32,7 @@ from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import OUT_OF_MEMORY
 from flowfabric.stores.valkey.event_relay import EventRelay
+from flowfabric.stores.valkey.fence import ShardFences, fenced_shards
 from flowfabric.stores.valkey.keys import (
     SCOPE_END,
     Shards,
@@ -99,6 +100,7 @@ class ValkeyStore(PackedLog):
         self.statistics = Statistics()
         self._allow_clock_offset = allow_clock_offset
         self._upgrade = upgrade
+        self._fence_id = 0
         self._shards = Shards(settings.prefix, 1)
         self._server_time = ServerTime()
         self._client = Client(settings)
@@ -128,12 +130,15 @@ class ValkeyStore(PackedLog):
         self._client.open()
         durability = await attest(self._client, self.settings.durability or DEFAULT_LEVEL)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
-        self._shards = await prepare(
-            self._client,
-            allow_clock_offset=self._allow_clock_offset,
-            may_upgrade=self._upgrade,
-            is_durable=durability.level != "D0",
-        )
+        if self._fence_id:
+            self._shards = await fenced_shards(self._client, self._fence_id)
+        else:
+            self._shards = await prepare(
+                self._client,
+                allow_clock_offset=self._allow_clock_offset,
+                may_upgrade=self._upgrade,
+                is_durable=durability.level != "D0",
+            )
         self._server_time.forget()
         changes = ChangeListener(self._client, self._shards.home, self._commits)
         await changes.open()
@@ -561,6 +566,14 @@ class ValkeyStore(PackedLog):
         await self._client.invoke(
             home.slot, "rewrite_entries", [home.state, home.log, home.topics], arguments
         )
+
+    def fences(self) -> ShardFences:
+        """Return the access to this store's fence; see ``MovableStore``."""
+        return ShardFences(self.settings)
+
+    def pass_fence(self, fence_id: int) -> None:
+        """Let the next ``open`` pass a target's fence; see ``MovableStore``."""
+        self._fence_id = fence_id
 
     async def set_clock_offset(self, offset_ms: int) -> None:
         """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""
