@@ -109,36 +109,26 @@ async def move_store(source: Side, target: Side, progress: Progress) -> Moved:
         if closed is not None and closed.role is Role.TARGET and closed.id == fenced.id:
             await _hand_over(source, target, fenced, closed)
             return Moved(source=source.label, target=target.label)
+        if closed is not None and closed.role is Role.RESERVED and closed.other == source.label:
+            await target.fences.lift(closed)  # A slower copy has reserved it after this one had opened it.
+            closed = await target.fences.read()
         if closed is None and await _has_arrived(target, fenced):
             return Moved(source=source.label, target=target.label)
         if closed is None or closed.role is not Role.TARGET or closed.replaces != fenced.id:
             raise fenced.refusal(source.label)
         await source.fences.lift(fenced)
 
-    if not await source.exists():
-        raise errors.StoreUnreachable(f"there is no store at {source.label}. Check FF_URL or --url.")
-    async with source.opened() as store:
-        await store.last_event()  # After a restart or a restore, this advances the counters.
-    stamp = await source.fences.stamp()
-    async with source.opened() as store:
-        await _require_no_workers(store, source.label)
-        store_id = await _store_id(store)
-    closed = await _close_target(source, target, store_id, closed)
-
     try:
-        moved, target_stamp = await _copy(source, target, closed, progress)
-        await _require_undisturbed(source, target, stamp, closed)
-    except (errors.StoreError, errors.StateRefusal, base.Conflict) as error:
-        # Another process's writes cause all kinds of errors, so name those writes if there were any.
+        moved, fenced, closed = await _prepare(source, target, closed, progress)
+    except errors.StoreError as error:
+        # Another copy may have fenced the source, and the errors of an open store do not say so.
+        rival = None
         with suppress(errors.StoreError):
-            await _require_undisturbed(source, target, stamp, closed)
-        if isinstance(error, errors.StateRefusal):
+            rival = await source.fences.read()
+        if rival is None:
             raise
-        raise _interrupted(error, "This copy has not fenced the source.") from error
+        raise rival.refusal(source.label) from error
     progress("fencing the source", 0)
-    fenced = Fence(
-        id=closed.id, role=Role.SOURCE, other=target.label, store_id=store_id, stamps=(stamp, target_stamp)
-    )
     await _hand_over(source, target, fenced, closed)
     return moved
 
@@ -160,35 +150,68 @@ async def lift_fence(side: Side) -> Fence | None:
     return fence
 
 
+async def _prepare(
+    source: Side, target: Side, present: Fence | None, progress: Progress
+) -> tuple[Moved, Fence, Fence]:
+    """Make a checked copy, and return the fence that the source needs and the one that the target has."""
+    if not await source.exists():
+        raise errors.StoreUnreachable(f"there is no store at {source.label}. Check FF_URL or --url.")
+    async with source.opened() as store:
+        await store.last_event()  # After a restart or a restore, this advances the counters.
+    stamp = await source.fences.stamp()
+    async with source.opened() as store:
+        await _require_no_workers(store, source.label)
+        store_id = await _store_id(store)
+    closed = await _close_target(source, target, store_id, present)
+    try:
+        moved, target_stamp = await _copy(source, target, closed, progress)
+        await _require_undisturbed(source, target, stamp, closed)
+    except (errors.StoreError, errors.StateRefusal, base.Conflict) as error:
+        # Another process's writes cause all kinds of errors, so name those writes if there were any.
+        with suppress(errors.StoreError):
+            await _require_undisturbed(source, target, stamp, closed)
+        if isinstance(error, errors.StateRefusal):
+            raise
+        raise _interrupted(error, "This copy has not fenced the source.") from error
+    stamps = stamp, target_stamp
+    fenced = Fence(id=closed.id, role=Role.SOURCE, other=target.label, store_id=store_id, stamps=stamps)
+    return moved, fenced, closed
+
+
 async def _close_target(source: Side, target: Side, store_id: str, present: Fence | None) -> Fence:
     """Fence an empty target, or take over one that an earlier copy of this source has left."""
+
+    async def place(role: Role, replacing: Fence | None) -> Fence:
+        fence = _new_fence(role, source, store_id, replacing)
+        if not await target.fences.place(fence, replacing):
+            raise replaced_fence(target.label)
+        return fence
+
     if present is None:
-        await target.exists()
+        await target.exists()  # It refuses an earlier format.
         # Look before fencing too, because even a brief fence stops the processes of a store in use.
         async with target.opened() as store:
             if not await transfers.is_empty(store):
                 has_same_id = bool(store_id) and await _store_id(store) == store_id
                 raise _in_use(target, is_source=has_same_id or target.label == source.label)
-        present = Fence(
-            id=secrets.choice(FENCE_IDS), role=Role.RESERVED, other=source.label, store_id=store_id
-        )
     elif present.role is Role.SOURCE or not (
         present.other == source.label or (store_id and present.store_id == store_id)
     ):
         raise present.refusal(target.label)
-    if present.role is Role.RESERVED:
-        if not await target.fences.place(present):
-            raise replaced_fence(target.label)
-        async with target.opened(behind=present) as store:
-            is_empty = await transfers.is_empty(store)
+    if present is None or present.role is Role.RESERVED:
+        present = await place(Role.RESERVED, present)
+        try:
+            async with target.opened(behind=present) as store:
+                is_empty = await transfers.is_empty(store)
+        except errors.StoreError:
+            await _require_fence(target, present)
+            raise
+        await _require_fence(target, present)
         is_source = await source.fences.read() == present
         if is_source or not is_empty:
             await target.fences.lift(present)
             raise _in_use(target, is_source=is_source)
-    closed = _successor(present, source, store_id)
-    if not await target.fences.place(closed, replacing=present):
-        raise replaced_fence(target.label)
-    return closed
+    return await place(Role.TARGET, present)
 
 
 async def _copy(source: Side, target: Side, closed: Fence, progress: Progress) -> tuple[Moved, str]:
@@ -231,7 +254,7 @@ async def _hand_over(source: Side, target: Side, fenced: Fence, closed: Fence) -
         if stamps == fenced.stamps:
             await target.fences.lift(closed)
         else:
-            await target.fences.place(_successor(closed, source, closed.store_id), replacing=closed)
+            await target.fences.place(_new_fence(Role.TARGET, source, closed.store_id, closed), closed)
         present = await target.fences.read()
         if present is not None and present.role is Role.TARGET and present.id != closed.id:
             await source.fences.lift(fenced)
@@ -290,10 +313,14 @@ async def _require_same_time(original: MovableStore, copy: MovableStore, label: 
 
 async def _require_undisturbed(source: Side, target: Side, stamp: str, closed: Fence) -> None:
     """Refuse to go on if the source has changed, or if another copy has taken over the target."""
-    if await target.fences.read() != closed:
-        raise replaced_fence(target.label)
+    await _require_fence(target, closed)
     if await source.fences.stamp() != stamp:
         raise _changed(source)
+
+
+async def _require_fence(target: Side, fence: Fence) -> None:
+    if await target.fences.read() != fence:
+        raise replaced_fence(target.label)
 
 
 async def _store_id(store: MovableStore) -> str:
@@ -301,9 +328,9 @@ async def _store_id(store: MovableStore) -> str:
     return "" if keyring is None else keyring.store_id
 
 
-def _successor(fence: Fence, source: Side, store_id: str) -> Fence:
-    new_id = secrets.choice(FENCE_IDS)
-    return Fence(id=new_id, role=Role.TARGET, other=source.label, store_id=store_id, replaces=fence.id)
+def _new_fence(role: Role, source: Side, store_id: str, replacing: Fence | None) -> Fence:
+    new_id, old_id = secrets.choice(FENCE_IDS), 0 if replacing is None else replacing.id
+    return Fence(id=new_id, role=role, other=source.label, store_id=store_id, replaces=old_id)
 
 
 def _in_use(target: Side, *, is_source: bool) -> errors.StateRefusal:

@@ -16,6 +16,8 @@ from flowfabric.stores.postgres.fence import SchemaFences
 from flowfabric.stores.sqlite.fence import FileFences
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.fence import ShardFences
+from flowfabric.stores.valkey.keys import Keys
+from flowfabric.stores.valkey.upgrade import LAYOUT
 from tests.cli.moves.moving import (
     Killed,
     content,
@@ -257,6 +259,36 @@ async def test_what_reaches_the_target_just_before_its_fence_is_kept(tmp_path, m
     with pytest.raises(errors.StateRefusal, match="is in use"):
         await move(source, target)
     assert [await content(target)] == written
+
+
+async def test_a_repeat_opens_a_target_that_an_overtaken_copy_has_reserved(tmp_path, monkeypatch):
+    source, target = url_of("sqlite", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
+    before = await submit(source)
+
+    async def overtake():
+        await move(source, target)
+        intercept(monkeypatch, transfers, "is_empty", kill)
+
+    intercept(monkeypatch, FileFences, "place", overtake)
+    with pytest.raises(Killed):
+        await move(source, target)
+    assert not await is_open(target)
+    await move(source, target)
+    assert (await content(target), await is_open(source)) == (before, False)
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("step", ["is_empty", "remove_records"])
+async def test_a_repeat_recovers_a_shard_that_a_slow_creator_has_marked_anew(tmp_path, monkeypatch, step):
+    source, target = url_of("sqlite", tmp_path, "source"), url_of("valkey shards", tmp_path, "target")
+    before = await submit(source)
+    intercept(monkeypatch, transfers, step, kill, when=lambda store, *_: store._fence_id)
+    with pytest.raises(Killed):
+        await move(source, target)
+    valkey.server().ask("HSET", Keys(valkey.prefix_of(tmp_path / "target"), 1).state, "layout", str(LAYOUT))
+    await move(source, target)
+    assert await content(target) == before
+    await require_commits(target)
 
 
 @pytest.fixture

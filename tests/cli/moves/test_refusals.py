@@ -3,7 +3,7 @@
 import asyncio
 import json
 import shlex
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import apsw
@@ -247,6 +247,8 @@ async def test_processes_that_have_a_store_open_cannot_commit_behind_its_fence(t
         intercept(monkeypatch, transfers, "copy_records", lambda: require_stopped(early))
         await move(source, target)
         await require_stopped(old)
+        with suppress(errors.StoreError):  # and no other exception
+            await old.last_event()
     await store_copy.lift_fence(side(source))
     assert await content(source) == await content(target) == before
 

@@ -50,11 +50,7 @@ class ShardFences:
                 return None
             if fence_id := await _fence_id(client, shards[0]):
                 return await _described(client, fence_id)
-            # Finish a lift that was interrupted after the home shard.
-            for shard in shards[1:]:
-                fence_id = await _fence_id(client, shard)
-                if fence_id and await _is_lifted(client, shards[0], fence_id):
-                    await _move_back(client, shard, fence_id)
+            await _finish_lift(client, shards)
         return None
 
     async def stamp(self) -> str:
@@ -76,12 +72,12 @@ class ShardFences:
             # Of all functions, only this one stores a text on a full server.
             await client.invoke(shards[0].slot, "set_layout", [_note(shards[0], fence.id)], [fence.text])
             for shard, old_id in zip(shards, present, strict=True):
+                if replacing is not None and not old_id:
+                    # The old fence must not arrive later. Or it has arrived, and an earlier release that was
+                    # still creating the store has overwritten its id.
+                    await _move_back(client, shard, replacing.id)
                 if old_id != fence.id:
                     await _retire(client, shard, old_id, fence.id)
-                if replacing is not None:
-                    if await _fence_id(client, shard) != fence.id:
-                        return False
-                    await _move_back(client, shard, replacing.id)  # also where it has not arrived yet
                 if await _fence_id(client, shard) != fence.id:
                     return False
                 await _confirm(client, shard)
@@ -96,6 +92,7 @@ class ShardFences:
                 for shard in others:
                     await _move_back(client, shard, fence.id)
                     await _confirm(client, shard)
+                await _finish_lift(client, [home, *others])
 
     async def write_log(self, fence: Fence, log: Log) -> None:
         with self._client() as client:
@@ -186,6 +183,15 @@ async def _fence_id(client: Client, shard: Keys) -> int:
 
 async def _is_lifted(client: Client, home: Keys, fence_id: int) -> bool:
     return await _layout(client, home, fence_id) == _ENDED and not await _fence_id(client, home)
+
+
+async def _finish_lift(client: Client, shards: list[Keys]) -> None:
+    """Lift the fences that an interruption has left on other shards, if the home shard is open."""
+    home, *others = shards
+    for shard in others:
+        fence_id = await _fence_id(client, shard)
+        if fence_id and await _is_lifted(client, home, fence_id):
+            await _move_back(client, shard, fence_id)
 
 
 async def _retire(client: Client, shard: Keys, old_id: int, new_id: int) -> None:

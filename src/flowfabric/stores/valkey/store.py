@@ -399,7 +399,7 @@ class ValkeyStore(PackedLog):
             # A failover has happened. Advance the event counter, so that no cursor issued by the former
             # primary is ahead of the log.
             [last] = await self._client.invoke(home.slot, "leap", [home.state], [])
-        return int(last)
+        return self._counter(last)
 
     async def trimmed_events(self) -> int:
         return await self._read_counter("trimmed")
@@ -423,7 +423,7 @@ class ValkeyStore(PackedLog):
         try:
             return int(count or 0)
         except ValueError:
-            # An upgrade turns the counters into text.
+            # An upgrade or a fence turns the counters into text.
             raise errors.StoreUnusable(f"the counters of {self.settings.label} are not numbers.") from None
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
