@@ -104,7 +104,8 @@ async def move_store(source: Side, target: Side, progress: Progress) -> Moved:
     """
     fenced, closed = await source.fences.read(), await target.fences.read()
     if fenced is not None:
-        if fenced.role is not Role.SOURCE:
+        # A backup of the closed target has its fence too, so compare the label.
+        if fenced.role is not Role.SOURCE or fenced.other != target.label:
             raise fenced.refusal(source.label)
         if closed is not None and closed.role is Role.TARGET and closed.id == fenced.id:
             await _hand_over(source, target, fenced, closed)
@@ -277,7 +278,7 @@ async def _hand_over(source: Side, target: Side, fenced: Fence, closed: Fence) -
 
 async def _has_arrived(target: Side, fenced: Fence) -> bool:
     """Return whether an open store is the one to which a fenced source was moved."""
-    if fenced.other != target.label or not await target.exists():
+    if not await target.exists():
         return False
     async with target.opened() as store:
         return not await transfers.is_empty(store) and fenced.store_id in ("", await _store_id(store))

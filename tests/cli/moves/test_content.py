@@ -196,6 +196,7 @@ async def test_versions_in_a_sqlite_target_only_increase(tmp_path, monkeypatch):
         )
 
 
+@pytest.mark.slow
 async def test_large_records_are_loaded_and_committed_a_few_at_a_time(tmp_path, monkeypatch):
     source, target = url_of("sqlite", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
     before = await submit(source, 8, "x" * 10_000)

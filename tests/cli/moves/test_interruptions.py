@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import shutil
 from contextlib import suppress
 
 import pytest
@@ -83,6 +84,7 @@ async def require_one_store(source, target):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.exhaustive
 async def test_a_repeat_finishes_a_move_that_was_killed_after_any_step(tmp_path, monkeypatch, kind):
     source = url_of(kind, tmp_path, "source")
     before = await submit(source)
@@ -103,6 +105,7 @@ async def test_a_repeat_finishes_a_move_that_was_killed_after_any_step(tmp_path,
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "valkey shards"])
+@pytest.mark.exhaustive
 async def test_a_write_just_before_the_fence_lifts_it_wherever_the_copy_is_killed(
     tmp_path, monkeypatch, kind
 ):
@@ -259,6 +262,19 @@ async def test_what_reaches_the_target_just_before_its_fence_is_kept(tmp_path, m
     with pytest.raises(errors.StateRefusal, match="is in use"):
         await move(source, target)
     assert [await content(target)] == written
+
+
+async def test_a_backup_of_the_closed_target_is_not_opened_too(tmp_path, monkeypatch):
+    source, target, backup = (url_of("sqlite", tmp_path, name) for name in ("source", "target", "backup"))
+    await submit(source)
+    intercept(monkeypatch, FileFences, "lift", kill)
+    with pytest.raises(Killed):
+        await move(source, target)
+    shutil.copy(tmp_path / "target.db", tmp_path / "backup.db")
+    await move(source, target)
+    with pytest.raises(errors.StoreUnusable, match="has moved it to"):
+        await move(source, backup)
+    assert [await is_open(url) for url in (source, target, backup)] == [False, True, False]
 
 
 async def test_a_repeat_opens_a_target_that_an_overtaken_copy_has_reserved(tmp_path, monkeypatch):

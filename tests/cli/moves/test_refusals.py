@@ -160,6 +160,7 @@ async def test_a_store_of_an_earlier_format_is_refused_and_not_upgraded(tmp_path
     assert await formats.format_marks(earlier) == before
 
 
+@pytest.mark.slow
 async def test_an_unfinished_copy_is_neither_opened_nor_moved_nor_given_to_another_source(
     tmp_path, monkeypatch, source, target
 ):
@@ -175,6 +176,7 @@ async def test_an_unfinished_copy_is_neither_opened_nor_moved_nor_given_to_anoth
     assert await content(target) == before
 
 
+@pytest.mark.slow
 async def test_a_fenced_source_is_no_target_and_has_not_moved_to_a_target_that_was_emptied(source, target):
     await submit(source)
     await move(source, target)
