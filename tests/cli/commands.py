@@ -51,6 +51,7 @@ ARGUMENTS = {
     "schedule backfill": "nightly 2025-01-01 2025-01-02",
     "schedule next": "@daily",
     "backup": "copy.db",
+    "copy": "sqlite:///moved.db",
     "new-token": "ana --role read",
 }
 """The arguments that each command needs."""

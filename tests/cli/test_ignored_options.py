@@ -29,7 +29,7 @@ def test_only_commands_that_cover_the_store_warn_of_global_options(shell, capsys
         warned += [command] if capsys.readouterr().err else []
     assert (
         ", ".join(warned)
-        == "backup, keys list, keys rotate, keys seed, migrate, retention, server, sweep-blobs"
+        == "backup, copy, keys list, keys rotate, keys seed, migrate, retention, server, sweep-blobs"
     )
 
 

@@ -49,7 +49,7 @@ NAMED = {
 """The commands that change nothing if a name is unknown."""
 WITHOUT_NAMES = {
     *("dev", "worker", "server", "sweep-blobs", "retention", "migrate"),
-    *("budget create", "quota create", "keys seed", "keys rotate"),
+    *("budget create", "quota create", "keys seed", "keys rotate", "copy"),
 }
 """The changes that name nothing that should exist."""
 

@@ -25,7 +25,7 @@ COMMAND_GROUPS: Final = {
     "stop and repair runs": "cancel pause unpause run-now replay fork waive delete",
     "limit and route work": "budget quota lock lane workers declarations",
     "serve over HTTP": "server new-token keys",
-    "maintain the store": "migrate backup audit retention sweep-blobs",
+    "maintain the store": "migrate backup copy audit retention sweep-blobs",
 }
 """The commands by task, as ``flowfabric --help`` lists them."""
 
@@ -47,6 +47,12 @@ alerts for a handler's first failure:
   The rule in deploy/alerts.yaml waits until 5% of a handler's runs fail."""
 
 EPILOGS: Final = {
+    "copy": """\
+example:
+  FF_URL=sqlite:///work.db flowfabric copy postgresql://shop@db.internal/shop
+
+Stop all processes that use the source first. After an interruption, repeat the
+same command.""",
     "debug": """\
 examples:
   flowfabric debug app:ff --key order-4711 --pdb

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 DESTROYS_EVERYWHERE: Final = frozenset({"retention", "keys rotate"})
 STORE_WIDE: Final = DESTROYS_EVERYWHERE | {
     "backup",
+    "copy",
     "keys list",
     "keys seed",
     "migrate",

@@ -715,6 +715,11 @@ def _store_verbs(verbs: Any) -> None:
     )
     verb.add("FILE", "the file to create; it appears only once the copy is complete and verified")
 
+    summary = "move a stopped store into an empty one of any kind, and fence the source"
+    verb = _verb(verbs, "copy", summary, "moves:copy", writes=True)
+    verb.add("[TARGET_URL]", "the URL of the empty store")
+    verb.add("--lift-fence", "use a moved store again; if its copy is used too, runs execute twice")
+
     _keys_verb(verbs)
 
     verb = _verb(verbs, "server", "serve the store over HTTP", "server:serve", writes=True)

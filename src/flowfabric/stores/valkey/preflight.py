@@ -13,6 +13,7 @@ from flowfabric.stores.base import Durability
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import NOT_ALLOWED
+from flowfabric.stores.valkey.fence import require_no_fence
 from flowfabric.stores.valkey.identity import info_fields, require_kind
 from flowfabric.stores.valkey.keys import STATE, Keys, Shards
 from flowfabric.stores.valkey.library import library
@@ -27,7 +28,6 @@ from flowfabric.stores.valkey.upgrade import (
     READABLE_LAYOUTS,
     STATES,
     later_formats,
-    mark_shards,
     move_state,
     upgrade,
     use_earlier_library,
@@ -222,7 +222,8 @@ async def prepare(
         if is_durable:
             await _require_unused(client, shard_count)
         await move_state(client, home)
-        await mark_shards(client, others)
+        for shard in others:  # A copy may have created and fenced the store meanwhile.
+            await client.write(shard.slot, ("HSETNX", shard.state, "layout", LAYOUT))
         if not is_durable:
             # The store may have existed before a restart. An unknown history makes its counters skip ahead.
             await client.write(home.slot, ("HSET", home.state, "history", "unknown"))
@@ -296,6 +297,7 @@ async def _read_layout(client: Client) -> StoredLayout | None:
     # The current layout number at an older key only locks out older versions, while a store is being created.
     if stored is None or (stored.layout == LAYOUT and stored.state != STATE):
         return None
+    await require_no_fence(client, stored.layout)
     _require_layout(stored.layout, stored.shards, client.settings)
     return stored
 
