@@ -832,7 +832,7 @@ def _supervision_options(verb: Parser) -> None:
     text = "exit with 0 after this long without a run; 0s works off what is due"
     verb.add("--max-idle TIME", text, values.duration_ms, shown="no limit")
     text = "after this long, drain and exit with 0"
-    verb.add("--max-time TIME", text, shown="no limit")
+    verb.add("--max-time TIME", text, values.positive_duration_ms, shown="no limit")
 
 
 def _process_options(verb: Parser) -> None:

@@ -35,6 +35,13 @@ def duration_ms(text: str) -> int:
         raise ArgumentTypeError(str(error)) from error
 
 
+def positive_duration_ms(text: str) -> int:
+    """Parse a duration other than zero into milliseconds."""
+    if not (milliseconds := duration_ms(text)):
+        raise ArgumentTypeError("expected a duration above zero, such as 14m; leave it out for no limit")
+    return milliseconds
+
+
 def retention_period(text: str) -> int | str:
     """Parse a duration into milliseconds, or accept ``off``."""
     from flowfabric.contracts.retention import Retention
