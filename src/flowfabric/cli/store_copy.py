@@ -216,7 +216,7 @@ async def _close_target(source: Side, target: Side, store_id: str, present: Fenc
 
 
 async def _copy(source: Side, target: Side, closed: Fence, progress: Progress) -> tuple[Moved, str]:
-    """Write, compare and audit the target. Also return the stamp of what was compared."""
+    """Write, compare and audit the target. Return the counts, and the compared target's stamp."""
     async with source.opened() as original:
         async with target.opened(behind=closed) as copy:
             await _require_same_time(original, copy, target.label)
@@ -350,7 +350,7 @@ def _changed(source: Side) -> errors.StateRefusal:
 
 
 def _interrupted(error: errors.StoreError | base.Conflict, state: str) -> errors.StoreError:
-    """Return a store's error with what it means for the move."""
+    """Return a store's error, extended by the state of the source's fence and the advice to repeat."""
     if isinstance(error, base.Conflict):
         return errors.StoreError(f"another process has written to the target. {state} {_REPEAT}")
     return type(error)(f"{error.message} {state} {_REPEAT}", **error.details)

@@ -78,7 +78,7 @@ class Principal(msgspec.Struct, frozen=True):
 
     @property
     def noun(self) -> str:
-        """What error messages call the caller: ``token`` or ``user``."""
+        """The noun for the caller in error messages: ``token`` or ``user``."""
         return "user" if self.is_user else "token"
 
     def may(self, needed: frozenset[Role]) -> bool:
@@ -135,7 +135,7 @@ class UserEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class GroupEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A ``[[group]]`` entry of the tokens file: the rights of members who have no earlier or own entry."""
+    """A ``[[group]]`` entry of the tokens file: the rights of members without a user or earlier group."""
 
     name: str
     roles: tuple[Role, ...] = (Role.READ,)

@@ -1,4 +1,4 @@
-"""Fences, which keep every process out of a store that is being moved, and what a store needs for them.
+"""Fences, which keep every process out of a store that is being moved, and the stores' protocols for them.
 
 A fence looks like a later store format, so every release stops at it: a starting process refuses the store,
 and one that has it open can no longer commit. ``docs/contributing/store-design.md`` has the states of a move.
@@ -32,7 +32,7 @@ class Role(StrEnum):
     RESERVED = "reserved"
     """A target that has not been written to, and may turn out not to be empty."""
     TARGET = "target"
-    """A target that holds nothing but what a copy has written."""
+    """A target that was found empty, so a repeated copy may remove all its records."""
 
 
 class Fence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -46,7 +46,7 @@ _ZLIB: Final = b"\x78"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Event | list[Event | None]).decode
 EMPTY_ENTRY: Final = _encode([])
-"""What trimming leaves of a damaged entry."""
+"""The log entry without events, with which trimming replaces a damaged entry."""
 
 
 class Entry(NamedTuple):

@@ -150,7 +150,7 @@ class _Commits:
         return self._unsent[shard]
 
     async def added(self, key: Key, size: int) -> None:
-        """Count the bytes that were added to the commit ``of(key)``, and send what has reached a limit."""
+        """Count the bytes that were added to the commit ``of(key)``, and send the commits at their limits."""
         shard, commit = self._target.place_of(key), self.of(key)
         self._bytes[shard] += size
         if len(commit.changes) + len(commit.appends) >= ITEMS_AT_ONCE:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 LOOKS_MAX: Final = 8
 """How often a shard's fence is read again because it has been replaced or lifted."""
 _ENDED: Final = -1
-"""What ``_layout`` returns for the key of a fence whose content has been moved back."""
+"""The layout number that stands for a fence that was lifted or replaced, whose key now holds text."""
 
 
 class ShardFences:
