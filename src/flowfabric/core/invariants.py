@@ -646,7 +646,7 @@ def _closed_graph_stays(records: FlowRecords) -> Iterator[str]:
 def _one_namespace(records: FlowRecords) -> Iterator[str]:
     """Check that a flow, its members and its edges are all in one namespace."""
     namespace = records.flow.namespace
-    parts = (
+    parts: tuple[Any, ...] = (
         *records.executions.values(),
         *records.edges.values(),
         *([records.progress] if records.progress else ()),

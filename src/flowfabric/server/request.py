@@ -382,8 +382,9 @@ class ApiRequest:
         _require_unambiguous(data, decoded)
         if not isinstance(decoded, dict):
             raise _unprocessable("the body must be an object")
-        self._document = document | payload
-        return self._document
+        members: dict[str, Any] = document | payload
+        self._document = members
+        return members
 
     async def document(self, kind: type[T]) -> T:
         """Decode a plain JSON body as ``kind``.

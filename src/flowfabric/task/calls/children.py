@@ -478,7 +478,8 @@ class Group:
         recorded = runtime.journal.recorded.get(self._entry_key)
         if recorded is None:
             return None
-        self.entry = entry = runtime.journal.value_of(recorded, ChildGroupEntry)
+        entry: ChildGroupEntry = runtime.journal.value_of(recorded, ChildGroupEntry)
+        self.entry = entry
         if entry.size != len(self._inputs):
             if (correction := runtime.matcher.correction) is not None and correction.is_checked(recorded):
                 correction.refuse_moved_item(self.journal_key)
@@ -488,7 +489,7 @@ class Group:
                 "step's result.",
                 name=recorded.name,
             )
-        return self.entry
+        return entry
 
     async def _submit_from(self) -> int | None:
         """Return the index of the first child to submit, or None if earlier runs submitted all of them."""

@@ -158,7 +158,7 @@ class ClassFinder:
         for values in (of_step, of_callers):
             classes = values
             if name[0] == _BOTOCORE and (client := _named("botocore.client", "BaseClient")):
-                clients = [value for value in values if issubclass(type(value), client)]
+                clients: list[Any] = [value for value in values if issubclass(type(value), client)]
                 classes = [getattr(instance.exceptions, name[1], None) for instance in clients]
             matches = [kind for kind in _with_name(classes, name) if kind is not _named(*name[:2])]
             if matches:

@@ -98,7 +98,6 @@ class Reader:
 
     def _build_exception(self, index: int, kind: type, path: str, *, is_raised: bool) -> BaseException:
         stored, adapter = self._objects[index], adapter_for(kind)
-        error: BaseException
         members = [self.exception(member, path, is_raised=is_raised) for member in stored.members]
         if members:
             error = instances.allocate(kind, str(stored.content[0]), members)
@@ -124,6 +123,7 @@ class Reader:
         for name, value in (*links.items(), ("__suppress_context__", stored.suppress_context)):
             # Setting the attribute through its descriptor works even for a frozen dataclass.
             vars(BaseException)[name].__set__(error, value)
+        assert isinstance(error, BaseException)
         return error
 
     def _value(self, form: Any, path: str) -> Any:

@@ -43,9 +43,8 @@ def with_wrong_part(bed: Bed, command: Command[Any], part: str) -> Command[Any]:
         "other_attempt": {"attempt_id": bed.new_id()},
     }
     wrong = values[part]
-    if source is command:
-        return msgspec.structs.replace(command, **wrong)
-    return msgspec.structs.replace(command, fence=msgspec.structs.replace(source, **wrong))
+    changes = wrong if source is command else {"fence": msgspec.structs.replace(source, **wrong)}
+    return msgspec.structs.replace(command, **changes)
 
 
 def _step(target: Target, writes: FenceWrites) -> RecordStepArgs:

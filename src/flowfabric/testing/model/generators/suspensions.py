@@ -290,8 +290,9 @@ def suspend_execution_on_a_pending_waitpoint(draw: Draw) -> SuspendExecutionArgs
 def suspend_execution_for_an_operator(draw: Draw) -> SuspendExecutionArgs:
     """Suspend an execution so that only an operator or only a timeout can resume it, and no signal can."""
     draw.keyring()
+    fields: dict[str, Any] = _suspension_of(draw, draw.running()) | {"timeout_at": draw.now + TTL_MS}
     return SuspendExecutionArgs(
-        **_suspension_of(draw, draw.running()) | {"timeout_at": draw.now + TTL_MS},
+        **fields,
         waitpoints=(FreshWaitpoint(waitpoint_id=draw.new_id(), waitpoint_key=KEYS[0]),),
         resume_condition=OperatorOnly() if draw.chance(0.5) else TimeoutOnly(),
     )

@@ -35,8 +35,8 @@ class Command(BaseCommand):
 
         def parse_args(args: list[str]) -> Namespace:
             end = args.index("--") if "--" in args else len(args)
-            known: Namespace
-            known, others = parser.parse_known_args(args[:end])
+            parsed: tuple[Namespace, list[str]] = parser.parse_known_args(args[:end])
+            known, others = parsed
             known.args = [*others, *args[end:]]
             return known
 
