@@ -209,7 +209,10 @@ class FlowFabric(HandlerRegistry):
 
     def _relocate(self, url: str, namespace: str) -> None:
         """Give an app that has not started another store or namespace, as the command line's flags do."""
-        self.url = url
+        from flowfabric.stores.urls import unless_own_password
+
+        if url != self.url:
+            self.url, self._password = url, unless_own_password(url, self._password)
         self.namespace = self._submissions.namespace = namespace
 
     @property

@@ -15,7 +15,7 @@ from flowfabric.cli.exits import INTERRUPTED, OK, invalid_as_usage
 from flowfabric.cli.output import print_note, printable
 from flowfabric.client.connect import server_engine
 from flowfabric.engine.engine import Engine
-from flowfabric.stores.urls import is_server, missing_file, require_store, store_for
+from flowfabric.stores.urls import is_server, missing_file, require_store, store_for, unless_own_password
 from flowfabric.util.stop_signals import handle_stop_signals
 
 if TYPE_CHECKING:
@@ -105,7 +105,8 @@ def use_store_of(app: FlowFabric, arguments: Namespace) -> None:
 
 def password_of(arguments: Namespace) -> PasswordFunction | None:
     """Return the password function of the subcommand's app, if it has both."""
-    return vars(arguments).get("password_function")
+    given = vars(arguments)
+    return unless_own_password(given.get("url_given"), given.get("password_function"))
 
 
 def note_new_store(file: str | None) -> None:

@@ -30,6 +30,7 @@ from flowfabric.stores.urls import is_in_memory, is_server, store_for, store_for
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from flowfabric.stores.passwords import PasswordFunction
     from flowfabric.stores.transfers import Progress
 
 NAMED_MAX: Final = 3
@@ -54,7 +55,7 @@ class Side:
         InvalidInput: the URL is not that of a store which outlives its process.
     """
 
-    def __init__(self, url: str, name: str) -> None:
+    def __init__(self, url: str, name: str, password: PasswordFunction | None = None) -> None:
         if is_server(url) or is_in_memory(url):
             raise errors.InvalidInput(
                 f"the {name} of a copy must be a SQLite file or a database, not a FlowFabric server or a "
@@ -62,6 +63,7 @@ class Side:
                 field=name,
             )
         self.url = url
+        self.password = password
         try:
             self.fences = self._store().fences()
         except errors.InvalidInput as error:
@@ -70,7 +72,7 @@ class Side:
 
     async def exists(self) -> bool:
         """Return whether the store has been created. Refuse an earlier format, whose upgrade is final."""
-        found = await store_format(self.url)
+        found = await store_format(self.url, self.password)
         if found not in (None, STORE_FORMAT):
             raise errors.StoreUnusable(
                 f"{self.label} has store format {found}, and a copy needs format {STORE_FORMAT}. Stop its "
@@ -91,7 +93,7 @@ class Side:
             await store.close()
 
     def _store(self) -> MovableStore:
-        return cast("MovableStore", store_for(self.url, upgrade=False))
+        return cast("MovableStore", store_for(self.url, upgrade=False, password=self.password))
 
 
 async def move_store(source: Side, target: Side, progress: Progress) -> Moved:
@@ -142,7 +144,7 @@ async def lift_fence(side: Side) -> Fence | None:
     """
     fence = await side.fences.read()
     if fence is None:
-        if await store_format(side.url) is None:
+        if await store_format(side.url, side.password) is None:
             raise errors.StoreUnreachable(f"there is no store at {side.label}. Check FF_URL or --url.")
     elif fence.role is Role.TARGET:
         raise fence.refusal(side.label)

@@ -430,6 +430,19 @@ def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool)
     )
 
 
+def unless_own_password(url: str | None, function: PasswordFunction | None) -> PasswordFunction | None:
+    """Return an app's password function, or None if the URL that replaces the app's has its own password."""
+    if function is None or url is None or scheme_of(url) not in (*POSTGRES_SCHEMES, *VALKEY_SCHEMES):
+        return function
+    parts = split_url(url)
+    has_own = parts.password or dict(parse_qsl(parts.query)).keys() & {
+        "password",
+        "passfile",
+        "password_file",
+    }
+    return None if has_own else function
+
+
 def _password_source(
     url: str, options: dict[str, str], function: PasswordFunction | None
 ) -> PasswordSource | None:

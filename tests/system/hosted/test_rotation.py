@@ -107,14 +107,18 @@ def job() -> None:
 
 @pytest.mark.subprocess
 @pytest.mark.parametrize("started", ["postgres"], indirect=True)
-async def test_commands_with_an_app_use_its_function(servers, tmp_path):
+@pytest.mark.parametrize("has_url", [False, True])
+async def test_commands_with_an_app_use_its_function_unless_their_url_has_a_password(
+    servers, tmp_path, has_url
+):
     (tmp_path / "shop.py").write_text(APP)
+    own = ["--url", servers.url(tmp_path)] if has_url else []
     async with FlowFabric(servers.url(tmp_path)) as ff:
         run = await ff.submit("job")
     for words in (["worker", "--max-runs", "1"], ["check"], ["debug", run.execution_id]):
         done = await asyncio.to_thread(
             subprocess.run,
-            [sys.executable, "-m", "flowfabric", words[0], "shop:ff", *words[1:]],
+            [sys.executable, "-m", "flowfabric", words[0], "shop:ff", *words[1:], *own],
             cwd=tmp_path,
             env=os.environ | {"FF_URL": without_password(servers, tmp_path)},
             capture_output=True,

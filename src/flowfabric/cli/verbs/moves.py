@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import end_progress, print_note, print_progress, print_result
+from flowfabric.cli.session import password_of
 from flowfabric.cli.store_copy import Side, lift_fence, move_store
 from flowfabric.stores.fences import Role
 
@@ -18,7 +19,7 @@ async def copy(arguments: Namespace) -> int:
     if arguments.lift_fence == (arguments.target_url is not None):
         raise UsageError("Give either the URL of the target, or --lift-fence for the store in FF_URL.")
     with invalid_as_usage():
-        source = Side(arguments.url, "source")
+        source = Side(arguments.url, "source", password_of(arguments))
         target = None if arguments.lift_fence else Side(arguments.target_url, "target")
     if target is None:
         return await _lift(arguments, source)
