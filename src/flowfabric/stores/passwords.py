@@ -80,15 +80,19 @@ def _in_thread(function: Callable[[], object]) -> Awaitable[object]:
     future: Future[object] = Future()
     future.set_running_or_notify_cancel()
 
+    def result() -> object:
+        try:
+            return function()
+        finally:
+            _threads.release()  # before the caller resumes, which may need the thread for its next login
+
     def call() -> None:
         try:
-            future.set_result(function())
+            future.set_result(result())
         except _Unusable as error:
             future.set_exception(error)
         except BaseException as error:  # noqa: BLE001 - an event loop cannot receive every kind
             future.set_exception(_Unusable(f"raised {type(error).__name__}"))
-        finally:
-            _threads.release()
 
     threading.Thread(target=call, name="flowfabric password", daemon=True).start()
     return asyncio.wrap_future(future)

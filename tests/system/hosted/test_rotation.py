@@ -85,8 +85,8 @@ async def test_a_function_that_fails_is_an_outage_once_no_connection_is_left(
         servers.disconnect(spare=1)
         runs = await asyncio.gather(*(ff.submit("double", number) for number in range(5)))
         servers.disconnect()
-        await probes.become(200, 503)
         await until(names_the_function)
+        await probes.become(200, 503)
         works = True
         await probes.become(200, 200)
         assert [await run.result(30) for run in runs] == [0, 2, 4, 6, 8]
