@@ -443,6 +443,12 @@ def is_redis() -> bool:
     return b"valkey_version:" not in server().ask_all("INFO", "server")
 
 
+def shipped_users() -> str:
+    """Return ``deploy/valkey-users.acl``, changed for Redis as the manual says."""
+    rules = (Path(__file__).parents[2] / "deploy" / "valkey-users.acl").read_text()
+    return rules.replace(" +client|capa", "") if is_redis() else rules
+
+
 def prefix_of(place: Path | str) -> str:
     """A prefix that no other place has."""
     return f"test_{hashlib.sha256(str(place).encode()).hexdigest()[:16]}"

@@ -290,8 +290,9 @@ async def test_a_role_that_does_not_own_the_source_is_told_so(tmp_path, target):
 
 @pytest.mark.server
 async def test_the_shipped_valkey_user_can_move_a_store_and_no_fence_has_its_password(source, target):
-    rules = (Path(__file__).parents[3] / "deploy" / "valkey-users.acl").read_text()
-    [worker] = [line.split()[1:] for line in rules.splitlines() if line.startswith("user worker")]
+    [worker] = [
+        line.split()[1:] for line in valkey.shipped_users().splitlines() if line.startswith("user worker")
+    ]
     server = valkey.Server()
     try:
         assert await is_open(server.url(prefix="functions"))

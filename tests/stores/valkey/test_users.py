@@ -18,7 +18,7 @@ from flowfabric.testing.conformance import ProtocolConformance
 from tests.stores.builders import counter, creation
 from tests.stores.formats import lower
 from tests.support.ports import free_port
-from tests.support.valkey import Cluster, Server, prefix_of
+from tests.support.valkey import Cluster, Server, is_redis, prefix_of, shipped_users
 
 pytestmark = pytest.mark.server
 
@@ -29,7 +29,7 @@ DEPLOYER = "deployer:change-this-one-too@"
 
 def add_users(on: Server) -> None:
     """Give a server the users of the file; only the prefix is that of the tests."""
-    for line in USERS.read_text().replace("{ff:", "{test_").replace("&ff:", "&test_").splitlines():
+    for line in shipped_users().replace("{ff:", "{test_").replace("&ff:", "&test_").splitlines():
         if line.startswith("user ") and not line.startswith("user default"):
             assert on.ask("ACL", "SETUSER", *shlex.split(line)[1:]) == b"+OK"
 
@@ -57,13 +57,17 @@ def test_a_server_loads_the_file_as_it_is(tmp_path):
     (file := tmp_path / "users.acl").write_text("")
     server = Server(aclfile=str(file))
     try:
-        file.write_bytes(USERS.read_bytes())
+        file.write_text(shipped_users())
         with suppress(ConnectionResetError):  # The file locks out the user who loads it.
             server.ask("ACL", "LOAD")
         assert server.ask("PING").startswith(b"-NOAUTH")
         assert server.ask("AUTH", *WORKER.values()) == b"+OK"
     finally:
         server.remove()
+
+
+def test_both_users_keep_the_right_that_the_last_release_needs():
+    assert USERS.read_text().count(" +client|capa ") == 2
 
 
 class TestAsWorker(ProtocolConformance):
@@ -202,6 +206,7 @@ async def test_a_server_without_functions_is_refused_with_that_reason(tmp_path):
 @pytest.mark.parametrize("login", [WORKER, {}], ids=["without CLIENT CAPA", "with all rights"])
 async def test_a_demoted_primary_answers_no_read(spare, tmp_path, login):
     assert spare.ask("FUNCTION", "LOAD", library().source).startswith(b"$")
+    assert is_redis() or spare.ask("ACL", "SETUSER", "worker", "-client|capa") == b"+OK"
     store = spare.store(tmp_path, **login)
     await store.open()
     try:
