@@ -12,6 +12,7 @@ violation.
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -72,10 +73,12 @@ from flowfabric.core.rules.shared.shares import ACTIVE, ENDED, AnyOwner, with_sh
 from flowfabric.core.streams import PARTS, stream_key
 from flowfabric.engine.operations.wait_repairs import lost_wait
 from flowfabric.stores import scan
+from flowfabric.stores.log import PackedLog
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 
+    from flowfabric.core.events import Event
     from flowfabric.engine.interface import AnyEngine
     from flowfabric.stores.base import Store
 
@@ -151,6 +154,7 @@ class _Auditor:
         self.violations: list[Violation] = []
         self.checked: Counter[str] = Counter()
         self._rows_seen: set[IndexRow] = set()
+        self._events_ahead: dict[str, list[Event]] = {}
 
     @property
     def full(self) -> bool:
@@ -195,7 +199,18 @@ class _Auditor:
                     return []
             return await self._audit_record(key)
 
-        await self._audit_each(keys, check)
+        for start in range(0, len(keys), LARGE_PAGE):
+            part = keys[start : start + LARGE_PAGE]
+            await self._read_events_ahead(map(records.get, part))
+            await self._audit_each(part, check)
+
+    async def _read_events_ahead(self, records: Iterable[Record | None]) -> None:
+        """Read the events for the first check of the executions among records, which share log entries."""
+        self._events_ahead = {}
+        runs = [one for one in records if isinstance(one, Execution) and self._is_in_scope(one, one)]
+        if isinstance(self.store, PackedLog):
+            with suppress(errors.StoreCorrupt):  # The execution's own read names the damaged entry.
+                self._events_ahead = await self.store.events_of([run.execution_id for run in runs])
 
     async def _audit_rows(self, rows: list[IndexRow]) -> None:
         keys = [key for key in map(checks.owner_key, rows) if not RECORD_TYPES[kind_of(key)].LARGE]
@@ -375,7 +390,8 @@ class _Auditor:
 
     async def _load_execution_data(self, execution: Execution) -> ExecutionRecords:
         own = execution.execution_id
-        events = latest_life([stored.event async for stored in scan.all_events(self.store, own)])
+        if (events := self._events_ahead.pop(own, None)) is None:
+            events = [stored.event async for stored in scan.all_events(self.store, own)]
         suspension_id = execution.suspension_id or execution.resumed_suspension_id
         waitpoints = [checks.owner_key(row) async for row in scan.rows_of(self.store, [(WAITPOINTS, own)])]
         signals = await self._keys_of(Signal, own)
@@ -387,7 +403,7 @@ class _Auditor:
             suspension=await self._find(Suspension, f"{own}/{suspension_id}") if suspension_id else None,
             waitpoints=tuple((await self._load(waitpoints)).values()),
             signal_sequences=frozenset(int(key.rpartition("/")[2]) for key in signals),
-            events=events,
+            events=latest_life(events),
             history_is_whole=await self._log_reaches_back_to(execution.created_at),
             has_compensating_children=bool(
                 execution.next_child and await self._find(CompensatingChildren, own)
@@ -440,13 +456,13 @@ class _Auditor:
     async def _has_row(self, row: IndexRow) -> bool:
         index, scope, sort, member = row
         # Start reading just before the wanted row's position, so that it is nearly always the first result.
-        after = (sort, member[:-1])
-        while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=PAGE):
+        after, limit = (sort, member[:-1]), 4
+        while page := await self.store.read_index(index, scope, after=after, upto=sort, limit=limit):
             if (sort, member) in page:
                 return True
             if page[-1] > (sort, member):
                 return False
-            after = page[-1]
+            after, limit = page[-1], PAGE
         return False
 
     async def _audit_row(self, row: IndexRow) -> list[Violation]:

@@ -205,9 +205,10 @@ def test_a_store_call_may_be_sent_twice():
         (),
         {
             "it reads": """
-                attest count_index has_newer_format index_scopes list_keys list_owned list_owned_many load
-                load_data load_with_latest now read_entries read_events read_frames read_index
-                read_operator_log read_snapshot record_sizes skipped_events trimmed_events wait_for_change""",
+                attest count_index events_of has_newer_format index_scopes list_keys list_owned
+                list_owned_many load load_data load_with_latest now read_entries read_events read_frames
+                read_index read_operator_log read_snapshot record_sizes skipped_events trimmed_events
+                wait_for_change""",
             "only the engine resends it": "commit commit_when_full",
             "it replaces the reader's own reservation": "take take_and_reserve",
             "it compares what it replaces": "forget_events rewrite_entries rewrite_events trim_events",

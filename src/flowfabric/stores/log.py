@@ -181,6 +181,21 @@ class PackedLog(ABC):
             size = min((limit - len(matches)) * read // max(len(matches), 1) + 1, ENTRIES_MAX)
         return matches
 
+    async def events_of(self, execution_ids: Sequence[str]) -> dict[str, list[Event]]:
+        """Return all events of each execution. An entry that several of them share is unpacked once."""
+        found: dict[str, list[Event]] = {}
+        for first in range(0, len(execution_ids), TOPICS_MAX):
+            part: dict[str, list[Event]] = {own: [] for own in execution_ids[first : first + TOPICS_MAX]}
+            topics, after = [*map(stored_name, part)], 0
+            while entries := await self.read_entries(topics, after, ENTRIES_MAX):
+                for _, data in entries:
+                    for event in unpack(data):
+                        if event is not None and event.execution_id in part:
+                            part[event.execution_id].append(event)
+                after = entries[-1][0]
+            found |= part
+        return found
+
     async def read_operator_log(self, before: int, *, namespace: str | None, limit: int) -> list[StoredEvent]:
         """Return the latest operator events before a sequence number, newest first; see ``Store``."""
         topics = [Family.OPERATOR.value if namespace is None else f"{Family.OPERATOR.value}:{namespace}"]
