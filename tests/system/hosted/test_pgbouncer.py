@@ -10,8 +10,10 @@ import trustme
 from flowfabric import FlowFabric, errors
 from flowfabric.stores.base import Change, Conflict
 from flowfabric.stores.urls import apply_migrations, pending_migrations, store_for
+from flowfabric.testing.dump import differences
 from tests.campaigns.model.__main__ import run_beside_snapshot
 from tests.campaigns.races.rounds import expected_winners, race
+from tests.cli.moves.moving import content, is_open, move, submit
 from tests.stores.builders import commit, counter, creation, increment, record_of, version_of
 from tests.support import postgres
 from tests.support.pgbouncer import pgbouncer
@@ -57,6 +59,20 @@ async def test_work_and_subscribers_go_on_through_a_failover(mode, options, pool
 async def test_work_goes_on_through_failovers_beside_an_old_snapshot(mode):
     with server_with_snapshot(mode) as (primary, url):
         assert await under_load(f"{url}?durability=D1", lambda load: fail_over_twice(primary, load)) > 0
+
+
+@pytest.mark.parametrize(("mode", "options"), [("transaction", "&pooler=on"), ("session", "")])
+async def test_a_store_moves_in_and_out(mode, options, pooler, tmp_path):
+    first, pooled, last = (
+        f"sqlite:///{tmp_path}/first.db",
+        pooler(mode) + options,
+        f"sqlite:///{tmp_path}/last.db",
+    )
+    original = await submit(first, 3)
+    await move(first, pooled)
+    await move(pooled, last)
+    assert not await is_open(pooled)
+    assert not list(differences(original, await content(last)))
 
 
 async def test_the_model_holds_beside_an_old_snapshot(tmp_path):
