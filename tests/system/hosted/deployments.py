@@ -25,9 +25,11 @@ class Relay:
         ).result()
 
     def forget(self, *, at=b"", arrives=False, only_one=False):
-        """Answer each open connection's next request that contains ``at`` with a reset.
+        """Lose the open connections at the next request on one of them that contains ``at``.
 
-        With ``arrives``, the server executes that request first. With ``only_one``, one reset is the last.
+        That request is answered with a reset, and so is the next one of any kind on each other connection.
+        With ``arrives``, the server executes those requests first. With ``only_one``, the others survive.
+        A connection counts as open from its first request after a reply, which ends a login to Valkey.
         """
         self._forgotten = dict.fromkeys(self._known.copy(), (at, arrives, only_one))
 
@@ -37,22 +39,26 @@ class Relay:
     async def _serve(self, requests, client):
         replies, server = await asyncio.open_unix_connection(self._target)
         self.opened += 1
-        self._known.add(client)
-        is_doomed = False
+        has_replied = is_doomed = False
 
         async def pass_requests():
             nonlocal is_doomed
             while data := await requests.read(1 << 20):
-                at, arrives, only_one = self._forgotten.get(client, (None, True, False))
-                is_doomed = is_doomed or (at is not None and at in data)
-                if is_doomed and only_one:
-                    self._forgotten = {}
+                if has_replied:
+                    self._known.add(client)
+                forgotten = self._forgotten
+                at, arrives, only_one = forgotten.get(client, (None, True, False))
+                if at is not None and at in data:
+                    is_doomed = True
+                    forgotten.update(dict.fromkeys(forgotten, (None if only_one else b"", arrives, only_one)))
                 if is_doomed and not arrives:
                     return
                 server.write(data)
 
         async def pass_replies():
+            nonlocal has_replied
             while (data := await replies.read(1 << 20)) and not is_doomed:
+                has_replied = True
                 client.write(data)
 
         copies = [asyncio.create_task(pass_requests()), asyncio.create_task(pass_replies())]
