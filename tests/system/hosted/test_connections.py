@@ -6,7 +6,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from flowfabric import FlowFabric, errors, sync
+from flowfabric.stores.postgres import connections
 from flowfabric.stores.urls import store_for
+from flowfabric.stores.valkey import server as valkey
 from flowfabric.util.user_warnings import WarningLog
 from tests.stores.builders import counter, creation, increment, record_of
 from tests.support.polling import until
@@ -87,6 +89,87 @@ async def test_a_reset_costs_no_working_connection_that_could_not_be_replaced(se
         before = total(servers, "resets")
         assert (await store.load(["stream/victim"])).rows == [("stream/victim", 0, None)]
         assert total(servers, "resets") == before + 1
+
+
+@asynccontextmanager
+async def pool_with_a_pending_login(url, monkeypatch):
+    """Provide a pool with two idle connections, and a function that lets the login of a third one return."""
+    connect, logged_in, may_return = connections.connect, asyncio.Event(), asyncio.Event()
+
+    async def slow_connect(*args):
+        connection = await connect(*args)
+        logged_in.set()
+        await may_return.wait()
+        return connection
+
+    async def finish_login():
+        may_return.set()
+        await growing
+
+    async with connections.Connections(store_for(url).settings) as pool:
+        async with pool.use(), pool.use():
+            monkeypatch.setattr(connections, "connect", slow_connect)
+            growing = asyncio.create_task(pool.fetch("SELECT 1"))
+            await logged_in.wait()
+        yield pool, finish_login
+
+
+@pytest.mark.parametrize("started", ["postgres"], indirect=True)
+async def test_a_login_from_before_a_reset_costs_no_working_connection(servers, tmp_path, monkeypatch):
+    async with pool_with_a_pending_login(servers.url(tmp_path), monkeypatch) as (pool, finish_login):
+        servers.set_password("new")
+        forget(servers, at=b"victim", only_one=True)
+        with pytest.raises(errors.StoreUnreachable):
+            await pool.fetch_once("SELECT 'victim'")
+        await finish_login()
+        async with pool.use() as first, pool.use() as second:
+            assert [await first.fetchval("SELECT 1"), await second.fetchval("SELECT 2")] == [1, 2]
+
+
+@pytest.mark.parametrize("started", ["postgres"], indirect=True)
+async def test_a_resent_statement_avoids_a_connection_that_logged_in_before_the_reset(
+    servers, tmp_path, monkeypatch
+):
+    async with pool_with_a_pending_login(servers.url(tmp_path), monkeypatch) as (pool, finish_login):
+        forget(servers, at=b"victim")
+        with pytest.raises(errors.StoreUnreachable):
+            await pool.fetch_once("SELECT 'victim'")
+        await finish_login()
+        assert [*map(tuple, await pool.fetch_once("SELECT 'victim'"))] == [("victim",)]
+
+
+@pytest.mark.parametrize("started", ["postgres"], indirect=True)
+async def test_a_resent_statement_avoids_a_connection_that_was_in_use_during_the_reset(servers, tmp_path):
+    async with connections.Connections(store_for(servers.url(tmp_path)).settings) as pool:
+        async with pool.use():
+            await pool.fetch("SELECT 1")
+            forget(servers)
+            with pytest.raises(errors.StoreUnreachable):
+                await pool.fetch_once("SELECT 1")
+        assert [*map(tuple, await pool.fetch_once("SELECT 1"))] == [(1,)]
+
+
+@pytest.mark.parametrize("started", ["valkey"], indirect=True)
+async def test_a_login_that_ends_during_a_reset_keeps_its_own_connection(servers, tmp_path, monkeypatch):
+    connect, made = valkey.connect, []
+
+    async def connect_and_reset_the_first(*args):
+        made.append(await connect(*args))
+        if len(made) == 2:
+            asyncio.get_running_loop().call_soon(made[0].connection_lost, None)
+        return made[-1]
+
+    monkeypatch.setattr(valkey, "connect", connect_and_reset_the_first)
+    server = valkey.Server(store_for(servers.url(tmp_path)).settings)
+    try:
+        await server.send([("PING",)], valkey.Use.WRITING)
+        writing = asyncio.create_task(server.send([("BLPOP", "none", 0)], valkey.Use.WRITING, resend=False))
+        assert await server.send([("PING",)]) == [b"PONG"]
+        with pytest.raises(errors.StoreUnreachable):
+            await writing
+    finally:
+        for connection in made:
+            connection.close()
 
 
 async def test_a_worker_is_unhealthy_only_once_no_connection_is_left(servers, tmp_path):

@@ -5,8 +5,8 @@ transaction on a different server connection. With ``pooler`` set, no named prep
 no planner settings are sent on connect.
 
 - While the pool has working connections, a refused login fails no call: the call waits for one of them.
-- If an idle connection turns out to be reset, the other idle ones are dropped too, but only once a login has
-  succeeded. After a change of password they could not be replaced.
+- If an idle connection turns out to be reset, the other ones are dropped too, but only once a login that
+  began after the reset has succeeded. After a change of password they could not be replaced.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ class Connections:
         self._reused: set[Any] = set()
         """The connections that have been idle."""
         self._suspects: list[Any] = []
-        """The connections that were idle when another one turned out to be reset."""
+        """The unused connections that were open or being opened when another one turned out to be reset."""
+        self._reset_count = 0
         self._size = 0
         """The number of connections in the pool, including connections still being opened."""
         self._returned = asyncio.Event()
@@ -135,7 +136,7 @@ class Connections:
     async def _acquired(self, permits: asyncio.Semaphore) -> AsyncIterator[Any]:
         connection = await self._acquire()
         reusable, acquired_at = False, time.monotonic()
-        was_idle = connection in self._reused
+        was_idle, reset_count = connection in self._reused, self._reset_count
         try:
             yield connection
             reusable = True
@@ -148,11 +149,13 @@ class Connections:
             if was_idle and is_reset(error):
                 self._suspects += [idle for _, idle in self._idle]
                 self._idle = []
+                self._reset_count += 1
                 raise mark_idle_reset(store_error(error, self.settings.label)) from error
             reusable = isinstance(error, asyncpg.PostgresError)
             raise
         finally:
-            self._release(connection, acquired_at, keep=reusable and permits is self._permits)
+            keep = reusable and permits is self._permits
+            self._release(connection, acquired_at, keep=keep, is_suspect=reset_count != self._reset_count)
             self._returned.set()
 
     async def fetch(self, sql: str, *values: Any) -> list[Any]:
@@ -220,9 +223,10 @@ class Connections:
     async def _connect_if_allowed(self) -> Any:
         """Open a new connection, or return None if the caller should wait for a connection that is in use.
 
-        None is returned only if the pool has other connections, and the server has refused a login recently.
+        None is returned if the pool has other connections and the server has refused a login recently, or if
+        a reset during the login makes the new connection a suspect too.
         """
-        began = time.monotonic()
+        began, reset_count = time.monotonic(), self._reset_count
         if self._size and began < self._sharing_until:
             return None
         if self._login_error is not None and began < self._login_retry_at:
@@ -248,6 +252,9 @@ class Connections:
             self._login_error, self._sharing_until = None, 0.0
             self._returned.set()
         self._demand.used_s[connection] = 0.0
+        if reset_count != self._reset_count:
+            self._suspects.append(connection)
+            return None
         self._drop_suspects()
         return connection
 
@@ -301,13 +308,16 @@ class Connections:
                     self._returned.set()
         return None
 
-    def _release(self, connection: Any, acquired_at: float, *, keep: bool) -> None:
+    def _release(self, connection: Any, acquired_at: float, *, keep: bool, is_suspect: bool) -> None:
         now, used_s = time.monotonic(), self._demand.used_s
         used_s[connection] += now - acquired_at
         # After a timeout or cancellation the server may still be running the statement, and its reply must
         # not be mistaken for the next statement's.
         if keep and not connection.is_closed() and not connection.is_in_transaction():
-            self._idle.append((now, connection))
+            if is_suspect:
+                self._suspects.append(connection)
+            else:
+                self._idle.append((now, connection))
             self._reused.add(connection)
         else:
             self._drop(connection)

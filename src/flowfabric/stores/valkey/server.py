@@ -1,8 +1,8 @@
 """The client's connections to a single Valkey server, which are opened on demand.
 
 - While one connection works, a refused login of the other fails no call: the calls share the first.
-- If an idle connection turns out to be reset, the other is dropped too, but only once a login has succeeded.
-  After a change of password it could not be replaced.
+- If an idle connection turns out to be reset, the other is dropped too, but only once the reset one has been
+  replaced. After a change of password, no login would succeed.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class Server:
         self.settings = settings
         self._connections = {use: _LazyConnection(settings) for use in Use}
         self._listener: Connection | None = None
-        self._suspect: Connection | None = None
-        """The connection that was left when the other one turned out to be reset."""
+        self._suspects: dict[Use, Connection | None] = {}
+        """For each purpose whose connection turned out to be reset, the other connection at that time."""
         self._sharing_until = 0.0
         self.has_failed = False
         """Whether the last command got no reply, or a reply showing that the server is now a replica."""
@@ -94,7 +94,7 @@ class Server:
             error = connection_error(cause, self.settings.label)
             if not (connection and is_reused and isinstance(cause, PeerReset)):
                 raise error from cause
-            self._suspect = self._other(use).current()
+            self._suspects[use] = self._other(use).current()
             if not resend:
                 raise mark_idle_reset(error) from cause
             return await self.send(commands, use, resend=False)
@@ -139,7 +139,7 @@ class Server:
             if isinstance(error, errors.StoreError):
                 warn_of_refused_login(error)
             return connection, True
-        suspect, self._suspect = self._suspect, None
+        suspect = self._suspects.pop(use, None)
         if suspect is not None and suspect.is_idle:
             suspect.close()
         return connection, False
