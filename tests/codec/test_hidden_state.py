@@ -142,6 +142,15 @@ def test_an_expired_object_without_a_session_is_refused(session, make, kind):
             encode_message(value)
 
 
+@pytest.mark.central
+def test_a_relationship_that_cannot_be_loaded_is_left_out(session):
+    order = committed(session, Order(paid=True))
+    session.refresh(order, ["id", "paid"])
+    session.close()
+    for encoded in (encode_value([order]), encode_result([order], Any, "step"), encode_message([order])):
+        assert decode_value(*encoded) == [{"id": 1, "paid": True}]
+
+
 async def test_an_expired_row_does_not_fill_parameters_with_none(ff, sim, session):
     @ff.handler
     async def bill(task: Task, id: int | None, price: Any, due: Any, at: Any) -> None:  # noqa: A002

@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from flowfabric.codec.errors import Unencodable
 from flowfabric.codec.json_form import (
     field_keys,
     has_offset_seconds,
@@ -167,7 +168,7 @@ def _below_plain_data(value: Any) -> list[Any]:
     if type(value) in _CONTAINERS:
         try:
             _encode(value)  # It refuses a cycle, in which the loop below would never end.
-        except (TypeError, ValueError, ArithmeticError, RecursionError):
+        except Exception:  # noqa: BLE001 - reading a field may raise anything, and `encodable` reports it
             return level
         while level and _PLAIN.issuperset(map(type, level)):
             level = gc.get_referents(*level)
@@ -214,13 +215,8 @@ def _time_loss(value: datetime | time) -> Loss | None:
 
 def _encodable_record(record: Any) -> Any:
     kind: Any = type(record)
-    # Loading a relationship could load the whole database, so one that is not loaded is left out.
-    missing = [
-        name
-        for name in _descriptor_fields(kind)
-        if name not in vars(record) and name not in _relationships(kind)
-    ]
-    loaded = {name: part for name in missing if (part := read_field(record, name, UNKNOWN)) is not UNKNOWN}
+    missing = [name for name in _descriptor_fields(kind) if name not in vars(record)]
+    loaded = {name: part for name in missing if (part := _load(record, name)) is not UNKNOWN}
     fields = _fields(record)
     new = {name: encodable(part) for name, part in (fields | loaded).items()}
     changed = {name: part for name, part in new.items() if name not in fields or part is not fields[name]}
@@ -233,6 +229,16 @@ def _encodable_record(record: Any) -> Any:
         vars(record).update(direct)
     set_fields(record, changed)
     return record
+
+
+def _load(record: Any, name: str) -> Any:
+    """Read a field that is not loaded; a relationship that cannot be loaded is ``UNSET``, and so left out."""
+    try:
+        return read_field(record, name, UNKNOWN)
+    except Unencodable:
+        if name in _relationships(record.__class__):
+            return msgspec.UNSET
+        raise
 
 
 def _fields(record: Any) -> dict[str, Any]:
