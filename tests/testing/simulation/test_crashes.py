@@ -142,3 +142,17 @@ def test_a_crash_freezes_no_pool_thread_that_has_only_just_started(monkeypatch):
     with monkeypatch.context() as patch, ThreadPoolExecutor() as pool:
         patch.setattr(threading.Thread, "start", start_slowly)
         pool.submit(lambda: (freeze_thread(), returned.set()))
+
+
+async def test_the_crash_point_after_a_last_caught_error_is_reached(ff):
+    @ff.handler
+    async def careful(task: Task) -> str:
+        await task.step("first", lambda: 1)
+        try:
+            return await task.step("second", lambda: 1 / 0)
+        except ZeroDivisionError:
+            return "caught"
+
+    crashes = [crash async for crash in crash_at_each_step(ff, careful)]
+    assert {crash.result for crash in crashes} == {"caught"}
+    assert [crash.place for crash in crashes if crash.place.startswith("not reached")] == []

@@ -27,7 +27,7 @@ In = TypeVar("In")
 
 UNDISTURBED: Final = "undisturbed"
 _VARYING: Final = re.compile(
-    r"(\{fp:\d+\}:)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?<=order timer )[0-9a-f]{16}"
+    r"(\{fp:\d+\}:)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?:(?<=order )|(?<=order timer ))[0-9a-f]{16}"
 )
 """The ids in the names of the engine's own entries, which differ between simulations."""
 
