@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from flowfabric import errors
-from flowfabric.contracts.events import FROM_START, Family, TailEventsArgs
+from flowfabric.contracts.events import FROM_START, Family, LogExportArgs, ReadOperatorLogArgs, TailEventsArgs
 from flowfabric.contracts.executions import CompleteExecutionArgs, ExpireExecutionArgs, ExpireReason
+from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.ids import LeaseFence
 from flowfabric.contracts.keyring import WaitpointToken
+from flowfabric.contracts.quotas import CreateQuotaPolicyArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
 from flowfabric.core.indexes import DUE_EXECUTION
 from flowfabric.stores.memory import MemoryStore
@@ -177,6 +179,30 @@ async def test_a_cluster_may_log_the_events_of_different_shards_in_any_order(tmp
             namespace="n",
         ),
     ]
+    await replay(lambda path: cluster().store(path, shards=4), tmp_path, program)
+
+
+@pytest.mark.server
+async def test_the_operator_log_of_a_cluster_may_have_any_order_too(tmp_path):
+    program = []
+    for number in range(1, 9):
+        quota = CreateQuotaPolicyArgs(
+            quota_policy_id=f"00000000-0000-4000-9000-00000000000{number}",
+            window_seconds=30,
+            max_requests_per_window=3,
+            max_concurrent=2,
+            namespace="n",
+        )
+        sends = (
+            Send(
+                command=LogExportArgs(filter=ExecutionFilter(), format="csv"),
+                request_id=f"e{number}",
+                namespace="n",
+            ),
+            Send(command=quota, request_id=f"q{number}", namespace="n"),
+        )
+        program.append(Together(sends=sends[::-1] if number % 2 else sends))
+    program.append(Send(command=ReadOperatorLogArgs(), request_id="read", namespace="n"))
     await replay(lambda path: cluster().store(path, shards=4), tmp_path, program)
 
 

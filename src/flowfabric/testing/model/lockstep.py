@@ -20,7 +20,7 @@ import msgspec
 from flowfabric import errors
 from flowfabric.contracts.backend import BackendCapabilities
 from flowfabric.contracts.check import check
-from flowfabric.contracts.events import EventHistory, EventsPage
+from flowfabric.contracts.events import EventHistory, EventsPage, OperatorLogPage
 from flowfabric.core.records import Record
 from flowfabric.core.records.workers import worker_identity
 from flowfabric.core.registry import RULES
@@ -142,6 +142,8 @@ class Touched:
 
     def __init__(self, commits: list[Commit]) -> None:
         self.keys = {change.key for commit in commits for change in commit.changes}
+        self.placing_keys = self.keys | {"" for commit in commits if not commit.changes}
+        """The keys that name the commits' shards, among them the empty key for a commit without a record."""
         self.scopes = {
             (index, scope)
             for commit in commits
@@ -229,7 +231,7 @@ class Lockstep:
             key = ""
             with suppress(errors.FlowFabricError):  # An invalid command is refused before it reads anything.
                 check(send.command)
-                key = next(iter(RULES[type(send.command)].reads(send.command)), "")
+                key = next(iter(RULES[type(send.command)].first_reads(send.command)), "")
             parts.setdefault(self.subject.store.place_of(key), []).append(number)
         return list(parts.values())
 
@@ -253,7 +255,7 @@ class Lockstep:
     async def _compare_touched(self, touched: Touched) -> None:
         actual, expected = [await side.view(touched, self._events) for side in (self.subject, self.model)]
         if actual["events"] != expected["events"]:
-            shards = {self.subject.store.place_of(key) for key in touched.keys}
+            shards = {self.subject.store.place_of(key) for key in touched.placing_keys}
             self._is_log_reordered |= len(shards) > 1
         for contents in (actual, expected):
             contents["events"] = _grouped(contents["events"])
@@ -275,7 +277,7 @@ def _require_same(step: Step, expected: list[Any], actual: list[Any], *, compare
             raise Divergence(
                 f"{send.command} broke the engine: it raised an unexpected exception"
             ) from model_result
-        is_log_page = isinstance(model_result, EventsPage | EventHistory)
+        is_log_page = isinstance(model_result, EventsPage | EventHistory | OperatorLogPage)
         if is_log_page and not compares_log_pages and type(store_result) is type(model_result):
             continue
         if _comparable(model_result) != _comparable(store_result):
