@@ -155,9 +155,10 @@ class Trial:
 
     def lose_worker(self):
         """Excuse the tries whose results the handler has not had, unless they turn out to be recorded."""
-        for effect, undone in list(self.effects.items()):
-            if undone == 0 and effect.split("#")[0] not in self.returned:
-                self.effects[effect] = "lost their worker"
+        with self.counting:
+            for effect, undone in list(self.effects.items()):
+                if undone == 0 and effect.split("#")[0] not in self.returned:
+                    self.effects[effect] = "lost their worker"
 
     async def disturb(self, run):
         """Answer one wait after the other, and let time pass, until the handler is at its last wait."""
@@ -273,6 +274,7 @@ class HandlerRun:
     def __init__(self, trial, task):
         self.trial, self.task, self.number, self.seen = trial, task, trial.runs, {}
         self.is_switched = trial.deployments % 2
+        self.worker = current_worker.get()  # The threads of the handler's own pools do not inherit it.
 
     def see(self, key, value):
         trial = self.trial
@@ -349,6 +351,9 @@ class HandlerRun:
         return self.plain_work(at, has_undo=True, **options)
 
     async def step(self, at, **options):
+        if self.trial.program.form == "undo" and self.trial.retries:
+            # A retry may hold the run back for random arguments of an undo, which break the contract.
+            options.pop("noise", None)
         with self.noting_failure(at):
             declared = self.declared()
             value = await (
@@ -404,7 +409,9 @@ class HandlerRun:
         with trial.counting:
             number = trial.begun = trial.begun + 1
             if has_undo:
-                trial.effects[f"{at}#{number}"] = "lost their worker" if current_worker_is_dead() else 0
+                # A thread may begin its step just after the crash.
+                is_dead = self.worker is not None and self.worker.is_dead
+                trial.effects[f"{at}#{number}"] = "lost their worker" if is_dead else 0
         if at in trial.returned or f"{at} step" in trial.binding:
             trial.faults.append(f"step {at} began again in run {self.number}")
         elif trial.is_last_run:
@@ -433,11 +440,6 @@ class HandlerRun:
             ]
             raise chance.choice(typed) from KeyError(number)
         return f"{at}#{number}"
-
-
-def current_worker_is_dead():
-    """A thread may begin its step just after the crash."""
-    return (worker := current_worker.get()) is not None and worker.is_dead
 
 
 LIBRARIES = {
