@@ -402,7 +402,8 @@ def _dumps(value: Any, rule: str) -> bytes:
     buffer = io.BytesIO()
     try:
         _Pickler(buffer).dump(value)
-    except Unencodable:
+    except Unencodable as refusal:
+        vars(refusal).pop("__notes__", None)  # Since Python 3.14, pickle lists our wrappers in notes.
         raise
     except Exception as error:
         raise Unencodable(f"{rule}: {error}") from error
