@@ -5,8 +5,8 @@ import json
 import shutil
 import subprocess
 import sys
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
@@ -47,7 +47,8 @@ def deploy(shell, monkeypatch):
     def deploy(*edit):
         source = (APP.replace(*edit) if edit else APP).replace("URL", repr(shell.url))
         Path("billing.py").write_text(source)
-        monkeypatch.setitem(sys.modules, "billing", module := ModuleType("billing"))
+        module = module_from_spec(spec_from_file_location("billing", "billing.py"))
+        monkeypatch.setitem(sys.modules, "billing", module)
         exec(compile(source, "billing.py", "exec"), vars(module))  # noqa: S102 - the text above
         return module.ff
 

@@ -5,8 +5,8 @@ import os
 import subprocess
 import sys
 import time
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
@@ -83,7 +83,8 @@ DEBUG = "debug", "kiosk:ff", "--key", "run"
 def kiosk(shell, monkeypatch):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     Path("kiosk.py").write_text(source := APP.replace("URL", repr(shell.url)))
-    monkeypatch.setitem(sys.modules, "kiosk", module := ModuleType("kiosk"))
+    module = module_from_spec(spec_from_file_location("kiosk", "kiosk.py"))
+    monkeypatch.setitem(sys.modules, "kiosk", module)
     exec(compile(source, "kiosk.py", "exec"), vars(module))  # noqa: S102 - the text above
     return module
 
