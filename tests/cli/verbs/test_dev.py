@@ -24,8 +24,9 @@ def _leave_this_process_as_it_was(monkeypatch):
 
 
 @pytest.fixture
-def dev(shell):
-    """`flowfabric dev` on the app that `init` writes."""
+def dev(shell, monkeypatch):
+    """`flowfabric dev` on the app that `init` writes, with a setting that is meant for cron's workers."""
+    monkeypatch.setenv("FF_MAX_IDLE", "0s")
     shell.out("init")
     listen = f"127.0.0.1:{free_port()}"
     command = [sys.executable, "-m", "flowfabric", "dev", "app.py", "--url", shell.url, "--listen", listen]

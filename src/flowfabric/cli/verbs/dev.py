@@ -105,7 +105,11 @@ def dev(arguments: Namespace) -> int:
         if arguments.namespace_given:
             options += ["--namespace", arguments.namespace_given]
         defaults = {"FF_PUBLIC_URL": address, "FF_LOG_LEVEL": "warning", "PYTHONUNBUFFERED": "1"}
-        worker = ReloadingWorker(folder, f"{module_name}:{attribute}", options, {**defaults, **os.environ})
+        # Nothing would restart a worker that has stopped at one of these limits.
+        variables = {
+            name: text for name, text in os.environ.items() if name not in ("FF_MAX_IDLE", "FF_MAX_TIME")
+        }
+        worker = ReloadingWorker(folder, f"{module_name}:{attribute}", options, defaults | variables)
         text = f"FlowFabric is running {worker.app} at {address}/ (Ctrl-C stops it)"
         announce = partial(print_result, arguments, {"started": {"address": f"{address}/"}}, text)
         store = store_for(url, password=getattr(app, "_app", app)._password)  # noqa: SLF001
