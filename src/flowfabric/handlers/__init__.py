@@ -118,6 +118,12 @@ class Handler(Generic[P, R]):
 
     is_interactive = False
     """Whether this handler was typed into a notebook or at a prompt."""
+    adds_lane = True
+    """Whether a worker without a list of lanes serves this handler's. An extension may choose them itself."""
+    slot_group = ""
+    """A name that lets several handlers share one ``per_worker`` limit."""
+    spacing_s = 0.0
+    """The least time between two of this handler's claims by one worker. It needs ``per_worker``."""
 
     def __init__(
         self,

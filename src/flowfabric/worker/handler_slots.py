@@ -1,13 +1,16 @@
 """The handler option ``per_worker``, which limits how many of a worker's slots one handler may hold.
 
-Each such handler has a pool of its own, and its runs hold a slot of that pool whenever they hold one of the
-worker's. Claims are narrowed to what fits, so no run is claimed only to wait on the worker.
+Each such handler, or group of handlers, has a pool of its own, and its runs hold a slot of that pool whenever
+they hold one of the worker's. Claims are narrowed to what fits, and to the handlers whose spacing has passed,
+so no run is claimed only to wait on the worker.
 """
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from contextlib import ExitStack
+from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -35,6 +38,10 @@ class HandlerSlots:
         self.pools: dict[str, Slots] = {}
         self._changed = changed
         self._reserved = ExitStack()
+        self._groups: dict[str, Slots] = {}
+        self._spacings: dict[str, float] = {}
+        self._resting: set[str] = set()
+        """The kinds whose spacing has not passed since their last start."""
 
     def serve(self, handlers: Mapping[str, Handler[..., Any]]) -> None:
         """Apply the limits of these handlers. The runs of a replaced handler count towards its new limit."""
@@ -42,7 +49,20 @@ class HandlerSlots:
             if kind in self.pools:
                 self.pools[kind].resize(handler.per_worker or sys.maxsize)
             elif handler.per_worker is not None:
-                self.pools[kind] = Slots(handler.per_worker, self._changed)
+                pool, group = Slots(handler.per_worker, self._changed), handler.slot_group
+                self.pools[kind] = self._groups.setdefault(group, pool) if group else pool
+        self._spacings = {kind: one.spacing_s for kind, one in handlers.items() if one.spacing_s}
+
+    def note_start(self, kind: str) -> None:
+        """Leave a kind with a spacing out of the claims until that time has passed."""
+
+        def end_rest() -> None:
+            self._resting.discard(kind)
+            self._changed()
+
+        if kind in self._spacings:
+            self._resting.add(kind)
+            asyncio.get_running_loop().call_later(self._spacings[kind], end_rest, context=Context())
 
     def reserve(self, claim: ClaimBatchArgs) -> ClaimBatchArgs:
         """Narrow a claim to the free slots of each pool, and keep those until ``release`` is called.
@@ -52,12 +72,17 @@ class HandlerSlots:
         """
         self.release()
         free = {kind: min(pool.free, claim.limit) for kind, pool in self.pools.items() if kind in claim.kinds}
+        for kind in self._spacings.keys() & free.keys():
+            free[kind] = 0 if kind in self._resting else min(free[kind], 1)
         kinds = claim.kinds - {kind for kind, count in free.items() if count <= 0}
         limits = dict.fromkeys(claim.process_kinds & kinds, claim.process_limit)
+        wanted: dict[Slots, int] = {}
         for kind in free.keys() & kinds:
-            self._reserved.enter_context(self.pools[kind].claiming(free[kind]))
+            wanted[self.pools[kind]] = max(free[kind], wanted.get(self.pools[kind], 0))
             if free[kind] < limits.get(kind, claim.limit):
                 limits[kind] = free[kind]
+        for pool, count in wanted.items():
+            self._reserved.enter_context(pool.claiming(count))
         smallest = min(limits.values(), default=claim.limit)
         limit = smallest if limits.keys() == kinds else claim.limit
         return replace(

@@ -652,6 +652,8 @@ class Worker:
             if self._stays and (sleep_ms := self._stays.get(lease.claim.execution_kind)):
                 self._allow_stay(lease, sleep_ms)
             slot = self._slots.take(pools.get(lease.claim.execution_kind))
+            if pools:
+                self._handler_slots.note_start(lease.claim.execution_kind)
             if needs_process := lease.claim.execution_kind in self._claim_args.process_kinds:
                 self._processes.reserve(lease)
                 self._processes_left -= 1
