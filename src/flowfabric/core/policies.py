@@ -25,8 +25,11 @@ if TYPE_CHECKING:
     from flowfabric.contracts.policy import Backoff
     from flowfabric.core.records import Execution
 
+SELF_REPORTED: Final = "self_reported"
+"""The category of a failure that its handler has reported already, and which starts no failure hook."""
 NEVER_RETRIED: Final = frozenset(
     {
+        SELF_REPORTED,
         "permanent",
         "cancelled",
         "fatal",

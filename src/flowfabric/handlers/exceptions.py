@@ -7,6 +7,8 @@ from datetime import datetime, timedelta
 from flowfabric.util import arguments
 
 _FINAL = "_flowfabric_final"
+_REPORTED = "_flowfabric_reported"
+_LOGGED = "_flowfabric_logged_traceback"
 
 
 class Fatal(Exception):
@@ -29,6 +31,26 @@ def is_marked_final(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup) and all(map(is_marked_final, error.exceptions)):
         return True
     return _FINAL in vars(error)
+
+
+def mark_reported(error: BaseException) -> None:
+    """Mark an exception that another framework has handled, so that neither a retry nor a hook follows."""
+    vars(error)[_REPORTED] = True
+
+
+def is_marked_reported(error: BaseException) -> bool:
+    """Return whether ``mark_reported`` was called for an exception."""
+    return _REPORTED in vars(error)
+
+
+def mark_logged(error: BaseException, traceback: str) -> None:
+    """Mark an exception that another framework has logged, with the traceback to store for it."""
+    vars(error)[_LOGGED] = traceback
+
+
+def logged_traceback(error: BaseException) -> str | None:
+    """Return the traceback given to ``mark_logged``, or None."""
+    return vars(error).get(_LOGGED)
 
 
 class Retry(Exception):

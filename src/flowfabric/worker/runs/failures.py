@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric import errors
 from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.contracts.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX, TRACEBACK_BYTES_MAX
+from flowfabric.core.policies import SELF_REPORTED
 from flowfabric.handlers.error_conditions import UNSTATED, is_named
-from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
+from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final, is_marked_reported, logged_traceback
 from flowfabric.reruns.interrupts import HeldBackInterrupt
 from flowfabric.task.stored_errors.exceptions import RemoteTraceback
 from flowfabric.util.redaction import Redactor, mask
@@ -55,6 +56,8 @@ def category_of(
         handler: the execution's handler. It provides the exception classes in ``retry_on``, which the policy
             stores only by name.
     """
+    if is_marked_reported(error):
+        return SELF_REPORTED
     leaves = list(_leaves(error))
     for kind, category in FINAL.items():
         if any(isinstance(leaf, kind) for leaf in leaves):
@@ -122,7 +125,7 @@ def traceback_of(error: BaseException) -> str:
     If the text is too long, its middle is removed, which keeps the original cause and the final error.
     """
     try:
-        text = "".join(traceback.format_exception(error))
+        text = logged_traceback(error) or "".join(traceback.format_exception(error))
     except Exception:  # noqa: BLE001 - the failure must still be reported
         return ""
     half = (TRACEBACK_BYTES_MAX - len(_ELLIPSIS)) // 2

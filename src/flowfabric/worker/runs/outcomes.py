@@ -26,6 +26,7 @@ from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
 from flowfabric.core.policies import is_unlisted, retry_delay_ms
 from flowfabric.handlers.error_conditions import is_listed
+from flowfabric.handlers.exceptions import logged_traceback
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.task.calls.backoff import hint_ms, timed_retry, wait_ms_of
 from flowfabric.task.calls.step_warnings import warn_of_unlisted_retry
@@ -185,6 +186,8 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
 
 def _log_failure(lease: Lease, failed: Failed, *, is_final: bool) -> None:
     claim = lease.claim
+    if logged_traceback(failed.error) is not None:
+        return
     if not is_final:
         log.info("%s has failed and will be retried", claim.execution_id, exc_info=failed.error)
         return

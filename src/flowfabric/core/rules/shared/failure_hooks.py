@@ -5,7 +5,9 @@ from __future__ import annotations
 import uuid
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.filters import failure_step_of, successor_of
+from flowfabric.core.policies import SELF_REPORTED
 from flowfabric.core.records import Ending, Execution, Message
 from flowfabric.core.state import PUBLIC_OF_OUTCOME
 
@@ -25,6 +27,8 @@ def queue_failure_hook(work: Work, execution: Execution) -> None:
     ``execution`` must be an editable copy. A generation ends once, so the message and the hook's id are new.
     """
     if execution.policy is None or execution.policy.on_failure is None or execution.hook_of:
+        return
+    if execution.outcome is TerminalOutcome.FAILED and execution.failure_category == SELF_REPORTED:
         return
     cause = f"{FAILED}/{execution.replay_count}"
     ending = Ending(
