@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.base import Store
     from flowfabric.stores.passwords import PasswordFunction
     from flowfabric.worker import Worker
+    from flowfabric.worker.extensions import WorkerExtension
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -196,6 +197,7 @@ class FlowFabric(HandlerRegistry):
         self._password = password
         self._actor = actor_of(actor)
         self.dependency_overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
+        self._extensions: dict[str, WorkerExtension] = {}
         self._on_start: list[Callable[[], object]] = []
         self._declarations = StartDeclarations()
         self._engines = Engines(
@@ -935,12 +937,13 @@ class FlowFabric(HandlerRegistry):
         from flowfabric.observability.log_policy import LogPolicy
         from flowfabric.worker import Worker, WorkerOptions
 
-        lanes = tuple(sorted({handler.lane for handler in self.handlers.values()})) or (
-            constants.DEFAULT_LANE,
-        )
         with self._warnings.applied():
+            engine, wanted = self.engine, set[str]()
+            services = [extension.configure(options, wanted) for extension in self._extensions.values()]
+            wanted |= {handler.lane for handler in self.handlers.values() if handler.adds_lane}
+            lanes = tuple(sorted(wanted)) or (constants.DEFAULT_LANE,)
             worker = Worker(
-                self.engine,
+                engine,
                 self.handlers,
                 namespace=self.namespace,
                 options=WorkerOptions(**{"lanes": lanes, **options}),
@@ -953,6 +956,7 @@ class FlowFabric(HandlerRegistry):
                 store_logs=self._store_logs,
                 follows_lanes="lanes" not in options,
                 strict=self._strict,
+                services=services,
                 log_policy=LogPolicy(self.handlers.values(), self._library_logs, self._redact_logs),
                 sweeps_blobs=self._engines.simulated is None and not self._is_opened_once(),
                 open_engine=self._open_second_engine
@@ -962,6 +966,9 @@ class FlowFabric(HandlerRegistry):
         if has_prompt() and self._engines.simulated is None:
             worker._session_source = self._store_identity(), self.namespace  # noqa: SLF001 - not for users
         return worker
+
+    def _kinds_of_extensions(self) -> set[str]:
+        return {kind for extension in self._extensions.values() for kind in extension.kinds()}
 
     def _store_identity(self) -> object:
         """Return a value that is equal for started apps on one store."""

@@ -74,7 +74,7 @@ class FlowFabric(HandlerRegistry):
     def __init__(self, url: str | None = None, **options: Any) -> None:
         self._app = self._inner = AsyncFlowFabric(url, **options)
         self._portal = Portal(self.start, self._start_on_first_use)
-        self._is_kept_started = self._is_opening = False
+        self._is_kept_started = self._is_opening = self._starts_on_use = False
         self._flask_app: Flask | None = None
         super().__init__(self._app.handlers)
         self._carried = self._app._carried  # noqa: SLF001 - the two apps are one to their users
@@ -216,7 +216,7 @@ class FlowFabric(HandlerRegistry):
             self._is_kept_started &= self._portal.has_users
 
     def _start_on_first_use(self) -> None:
-        """Start a Flask or Django project's app if it is not running, since a view cannot use ``with``."""
+        """Start a framework's app if it is not running, since a view or a task cannot use ``with``."""
         engines, lock = self._app._engines, self._portal.start_lock  # noqa: SLF001
         # Wait for another thread's first use, since this call may need the budgets of its `on_start`.
         if self._is_opening and not engines.is_kept_open() and lock.acquire(timeout=_OPENING_WAIT_S):
@@ -225,7 +225,9 @@ class FlowFabric(HandlerRegistry):
             return
         with lock:
             is_unused = not self._portal.has_users
-        if is_unused and (self._flask_app is not None or task_backend_of(self) is not None):
+        if is_unused and (
+            self._starts_on_use or self._flask_app is not None or task_backend_of(self) is not None
+        ):
             self._keep_started()
 
     def _keep_started(self) -> None:

@@ -44,6 +44,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 log = logging.getLogger("flowfabric.worker")
 
 _plain_key: Final[ContextVar[str | None]] = ContextVar("flowfabric_plain_step_key", default=None)
+are_steps_plain: Final = ContextVar("flowfabric_are_steps_plain", default=False)
+"""Whether a declared step is a plain call in this context, which runs another framework's task."""
 
 
 @overload
@@ -201,7 +203,8 @@ def _call(declaration: Declaration, args: tuple[Any, ...], kwargs: dict[str, Any
     """Call a declared step directly: as a step in a handler, and as a plain function outside any run."""
     name, branch = declaration.name, _current_branch()
     if branch is None:
-        _require_no_run(declaration)
+        if not are_steps_plain.get():
+            _require_no_run(declaration)
         function = functools.partial(declaration.current_function(), *args, **kwargs)
         return _await_plain(function) if declaration.is_async else _call_plain(function)
     if branch.run.runtime is None:
@@ -235,7 +238,7 @@ def _call(declaration: Declaration, args: tuple[Any, ...], kwargs: dict[str, Any
 
 
 def _current_branch() -> Branch | None:
-    branch = active_branch.get()
+    branch = None if are_steps_plain.get() else active_branch.get()
     return None if THREADS_INHERIT_CONTEXT and is_in_inherited_context() else branch
 
 

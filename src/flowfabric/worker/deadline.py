@@ -33,6 +33,7 @@ class ShutdownDeadline:
         self.drained_at = math.inf
         self.is_handing_over = False
         self._drain_timeout_s = drain_timeout_s
+        self._is_at_once = False
         self._timeouts: dict[asyncio.Timeout, Callable[[], float]] = {}
 
     @property
@@ -45,7 +46,15 @@ class ShutdownDeadline:
 
     def begin(self, *, at_once: bool = False) -> None:
         """Set the deadline, or bring it forward. This is safe in any thread, and in a signal handler."""
+        self._is_at_once |= at_once
         self.drained_at = min(self.drained_at, time.monotonic() + (0 if at_once else self._drain_timeout_s))
+
+    def postpone(self) -> None:
+        """Begin a drain anew, if one has begun and not ended. Call this in the event loop."""
+        if time.monotonic() < self.drained_at < math.inf:
+            self.drained_at = time.monotonic() + self._drain_timeout_s
+            self.begin(at_once=self._is_at_once)  # A second signal may have arrived meanwhile.
+            self.apply()
 
     def apply(self) -> None:
         """Move the timeouts of the open ``limit`` blocks to the deadline. Call this in the event loop."""

@@ -12,7 +12,7 @@ import logging
 import os
 import socket
 import time
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, Protocol, Self
 
@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from flowfabric.handlers.carried import CarriedVariables
     from flowfabric.handlers.dependencies import Dependency
     from flowfabric.observability.log_policy import LogPolicy
+    from flowfabric.worker.extensions import WorkerService
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -170,6 +171,7 @@ class Worker:
         log_policy: the rules for stored log records, if the app has its own.
         strict: whether a run is held back if its handler breaks the contract.
         follows_lanes: whether to serve the lane of a handler that an interactive session defines, too.
+        services: what the app's integrations run beside this worker.
 
     Raises:
         InvalidInput: an option is invalid.
@@ -194,7 +196,10 @@ class Worker:
         log_policy: LogPolicy | None = None,
         strict: bool = False,
         follows_lanes: bool = False,
+        services: Sequence[WorkerService] = (),
     ) -> None:
+        self._services = services
+        self._started_services: AsyncExitStack | None = None
         self._sweeps_blobs = sweeps_blobs
         self.options = _validated(options or WorkerOptions())
         self.instance_id = f"{socket.gethostname()}-{os.getpid()}-{new_uuid4()[:8]}"
@@ -291,8 +296,11 @@ class Worker:
     async def __aenter__(self) -> Self:
         # Publish the handler declarations before the `async with` block starts. If the block submits an
         # execution by name, that execution then gets the handler's options.
-        await self._registration.publish()
-        self._serve_probes()
+        async with AsyncExitStack() as undo:
+            undo.push_async_exit(await self._start_services())
+            await self._registration.publish()
+            self._serve_probes()
+            undo.pop_all()
         self._background = asyncio.create_task(self._run_in_background(), name="flowfabric worker")
         return self
 
@@ -380,7 +388,18 @@ class Worker:
             listed_in_session(self._session_source, self._handlers, self._claims),
         ):
             install_executor()
-            await self._work()
+            async with await self._start_services():
+                await self._work()
+
+    async def _start_services(self) -> AsyncExitStack:
+        """Start the integrations' services, unless that has been done. Closing the result stops them."""
+        if self._started_services is None:
+            async with AsyncExitStack() as stack:
+                for service in self._services:
+                    stack.push_async_callback(service.stop)
+                    await service.start(self.deadline)
+                self._started_services = stack.pop_all()
+        return self._started_services
 
     def _serve_probes(self) -> ExitStack:
         """Start health probes, if they are configured and not started yet. Closing the result ends them."""

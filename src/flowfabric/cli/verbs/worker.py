@@ -64,6 +64,8 @@ def work(arguments: Namespace) -> int:
     app._relocate(*place)  # noqa: SLF001
     if arguments.owns_process:
         arguments.seed_adoption.after_import(app)
+    for extension in app._extensions.values():  # noqa: SLF001
+        extension.load()
     forced_exit = ForcedExit()
     try:
         with preparing(partial(_relocate, arguments.app, *place)) if is_moved else nullcontext():

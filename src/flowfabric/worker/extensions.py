@@ -1,0 +1,36 @@
+"""The hooks through which an integration takes part in the start and the shutdown of an app's workers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from flowfabric.worker.deadline import ShutdownDeadline
+
+
+class WorkerService(Protocol):
+    """What an integration runs beside one worker."""
+
+    async def start(self, deadline: ShutdownDeadline) -> None:
+        """Start before the worker publishes its handlers, which inherit the context variables set here."""
+
+    async def stop(self) -> None:
+        """Stop after the worker's last run has ended. This is also called if ``start`` has failed."""
+
+
+class WorkerExtension(Protocol):
+    """An integration that adds handlers to each worker of an app. Programs that only submit never call it."""
+
+    def kinds(self) -> set[str]:
+        """Return the names of the tasks that it serves, whose runs keep no journal. This starts nothing."""
+
+    def load(self) -> None:
+        """Import the application's code, once. The command line calls this before its event loop starts."""
+
+    def configure(self, options: dict[str, Any], default_lanes: set[str]) -> WorkerService:
+        """Load the code if need be, register handlers, and return the service for a new worker.
+
+        Args:
+            options: the worker's given options, to which the extension may add defaults.
+            default_lanes: the lanes to serve if the options name none, to which it may add.
+        """
