@@ -83,6 +83,7 @@ check: $(READY) ## format and lint of all code, types and imports of the source,
 	@$(PY) -m ruff format --check $(CODE)
 	@$(PY) -m ruff check $(CODE)
 	@$(PY) -m mypy src
+	@$(PY) -m mypy src --platform win32 --cache-dir .mypy_cache/win32
 	@.venv/bin/lint-imports --no-cache
 	@find src/flowfabric -name '*.py' -o -name '*.lua' -o -name '*.sql' | xargs awk '{ split(FILENAME, part, "/"); \
 		lines[part[4] ? part[3] : "top level"]++ } \

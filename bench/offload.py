@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import os
-import resource
 import sys
 import tempfile
 import time
@@ -43,6 +42,8 @@ def _work(url: str, folder: str, execution_id: str) -> int:
 
     asyncio.run(work())
     if sys.platform != "linux":
+        import resource
+
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     # On Linux, `ru_maxrss` includes the peak of the parent process.
     with open("/proc/self/status") as status:  # noqa: PTH123

@@ -5,7 +5,6 @@ They take turns, and the quickest run of each counts: noise only ever adds.
 
 import asyncio
 import os
-import resource
 import sys
 
 from bench.scene import Figure
@@ -52,5 +51,7 @@ async def measure(url: str) -> list[Figure]:
 
 
 def _children_ms() -> float:
+    import resource
+
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return (usage.ru_utime + usage.ru_stime) * 1_000

@@ -19,7 +19,12 @@ from flowfabric.worker import worker
 from tests.support import schemas
 from tests.support.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
 
-pytest_plugins = ["tests.support.collection_order", "tests.support.file_durations", "tests.support.needs"]
+pytest_plugins = [
+    "tests.support.collection_order",
+    "tests.support.file_durations",
+    "tests.support.needs",
+    "tests.support.systems",
+]
 
 # The time limit of a test is pytest's; one example may be slow on a busy machine.
 settings.register_profile("suite", deadline=None, max_examples=100, derandomize=True, print_blob=True)

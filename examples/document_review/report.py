@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import signal
+import sys
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from examples.document_review.workers import KILLED_CODE
 from flowfabric.contracts import JournalKind
 
 if TYPE_CHECKING:
@@ -119,6 +120,7 @@ def checks(facts: Facts) -> dict[str, bool]:
     codes = dict(facts.exit_codes)
     killed_code = codes.pop(accident.pid)
     approved = [outcome for outcome in outcomes if outcome.expected == "approved"]
+    drained = {"the other workers drained and exited with code 0": set(codes.values()) == {0}}
     return {
         "every document ended as the reviewer decided": all(
             outcome.review.verdict == outcome.expected for outcome in outcomes
@@ -129,13 +131,13 @@ def checks(facts: Facts) -> dict[str, bool]:
         "every step of every document is in the journal": all(_is_complete(outcome) for outcome in outcomes),
         "no step ran again after it was recorded": not any(run_again(facts, outcome) for outcome in outcomes),
         "the kill hit a running step, which had not been recorded": (
-            killed_code == -signal.SIGKILL and _was_hit(facts)
+            killed_code == KILLED_CODE and _was_hit(facts)
         ),
         "another worker took that document over as attempt 2": (
             facts.victim.attempts == 2 and _took_over(facts)
         ),
         "the unauthorised answer was refused and changed nothing": facts.strangers_refused == 1,
-        "the other workers drained and exited with code 0": set(codes.values()) == {0},
+        **({} if sys.platform == "win32" else drained),
         f"the audit found no violation in {sum(report.checked.values())} checks": not report.violations,
     }
 

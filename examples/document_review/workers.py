@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).resolve().parents[2]
 LEASE_TTL: Final = "2s"
 LOOK_S: Final = 0.005
+KILLED_CODE: Final = 9 if sys.platform == "win32" else -signal.SIGKILL
 
 
 class Accident(msgspec.Struct, frozen=True):
@@ -51,8 +54,14 @@ class WorkerProcesses:
 
     @property
     def pids(self) -> list[int]:
-        """The process ids, in the order in which they were started."""
-        return [process.pid for process in self._processes]
+        """The process ids, in the order in which they were started.
+
+        They come from the logs, because on Windows a worker is a child of the process that was started.
+        """
+        named = (re.search(r"worker \S+-(\d+)-\w+ on ", log) for _, log in self.logs())
+        return [
+            int(found[1]) if found else one.pid for found, one in zip(named, self._processes, strict=True)
+        ]
 
     def number(self, pid: int) -> int:
         """Return the number of the worker with this process id."""
@@ -65,14 +74,15 @@ class WorkerProcesses:
 
     def require_alive(self, *, but: int | None = None) -> None:
         """Raise ``RuntimeError`` if a worker has exited, other than the process ``but``."""
-        for process in self._processes:
-            if process.pid != but and process.poll() is not None:
-                raise RuntimeError(f"worker {self.number(process.pid)} exited with code {process.returncode}")
+        for number, process in enumerate(self._processes, 1):
+            if process.poll() is not None and self.pids[number - 1] != but:
+                raise RuntimeError(f"worker {number} exited with code {process.returncode}")
 
     async def kill_one_in_step(self, step: str, after: asyncio.Event) -> Accident:
         """Wait until a worker is inside this step, and kill it there.
 
         The worker is frozen first, so that it cannot finish the step between the check and the kill.
+        Windows cannot do that.
         """
         await after.wait()
         tried: set[Testimony] = set()
@@ -82,6 +92,9 @@ class WorkerProcesses:
                 if begun in tried:
                     continue
                 tried.add(begun)
+                if sys.platform == "win32":
+                    os.kill(begun.pid, KILLED_CODE)
+                    return Accident(begun.pid, begun)
                 os.kill(begun.pid, signal.SIGSTOP)
                 if begun in self._running(step):
                     os.kill(begun.pid, signal.SIGKILL)
@@ -89,10 +102,11 @@ class WorkerProcesses:
                 os.kill(begun.pid, signal.SIGCONT)
 
     async def stop(self) -> list[int]:
-        """Ask all workers to drain, wait for them, and return their exit codes."""
-        for process in self._processes:
+        """Ask all workers to drain, wait for them, and return their exit codes. Windows kills them."""
+        for process, pid in zip(self._processes, self.pids, strict=True):
             if process.poll() is None:
-                process.terminate()
+                with suppress(OSError):  # It has just ended.
+                    os.kill(pid, signal.SIGTERM)
         return await asyncio.gather(*(asyncio.to_thread(process.wait) for process in self._processes))
 
     def _running(self, step: str) -> list[Testimony]:

@@ -6,7 +6,6 @@ repeats a recorded step by accident.
 The names in this package are imported on first use, so that the command line starts quickly.
 """
 
-import sys
 from typing import TYPE_CHECKING, Final
 
 from flowfabric._moved import install_aliases
@@ -99,11 +98,6 @@ __all__ = [
     "step",
     "step_key",
 ]
-
-if sys.platform == "win32":
-    raise ImportError(
-        "FlowFabric needs POSIX file locks, signals and processes. On Windows, use WSL or a container."
-    )
 
 install_aliases()
 

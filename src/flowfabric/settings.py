@@ -653,6 +653,10 @@ MUST_NOT_BE_EMPTY: Final = frozenset(
 OTHERS: Final = {
     "FF_CONFIG": "The settings file, which every command reads. `--config` overrides it.",
     "FF_DEBUG": "If set, the command line prints a traceback with every error.",
+    "FF_EVENT_LOOP": (
+        "If `selector`, `worker`, `dev`, `check` and `debug` run handlers on asyncio's selector loop, "
+        "which psycopg's async connections need on Windows."
+    ),
     "DJANGO_SETTINGS_MODULE": "If set, commands that take an app and pool processes set Django up first.",
     "PYTHONHASHSEED": "If set, `worker` and `debug` use it instead of the store's hash seed.",
     "PGUSER": "PostgreSQL's user, if the URL has none.",
@@ -660,7 +664,7 @@ OTHERS: Final = {
     "PGDATABASE": "PostgreSQL's database, if the URL has none.",
     "PGPORT": "PostgreSQL's port, if the URL has none.",
     "PGPASSFILE": "PostgreSQL's password file, if the URL has no `passfile`. Default: `~/.pgpass`.",
-    "APPDATA": "On Windows, the folder of the default password file, `postgresql/pgpass.conf`.",
+    "APPDATA": "On Windows, its folder `postgresql` has the default `pgpass.conf` and certificates.",
     "FF_BENCH_DIR": "The folder in which benchmarks create their databases. Default: the temporary folder.",
     "FF_BENCH_HISTORY": (
         "The number of waiting runs, and of ended runs, that `bench growth` uses. Default: 1000000."

@@ -179,7 +179,7 @@ async def test_a_worker_returns_when_it_is_signalled() -> None:
         async with asyncio.timeout(60):
             await working_task
         assert await store_of(app).now() > 0
-    assert asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM) is False
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
 # Submitting

@@ -1,6 +1,5 @@
 """The mistakes that newcomers make first get a message that names the remedy."""
 
-import subprocess
 import sys
 import threading
 import time
@@ -124,14 +123,6 @@ async def test_a_step_that_blocks_the_event_loop(ff, caplog, monkeypatch):
     assert "asyncio.to_thread" in caplog.text
     [told] = [record.getMessage() for record in caplog.records if "[loop_blocked]" in record.getMessage()]
     assert told.startswith(f"block_until_reported ({__file__}:")
-
-
-@pytest.mark.subprocess
-def test_an_import_on_windows():
-    code = "import sys; sys.platform = 'win32'; from flowfabric import FlowFabric"
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert "ImportError: FlowFabric needs POSIX" in ended.stderr
-    assert "WSL" in ended.stderr
 
 
 def test_the_sync_api_under_gevent(monkeypatch):

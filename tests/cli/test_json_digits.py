@@ -115,7 +115,7 @@ def test_a_link_has_the_digits_of_its_choices(shell):
 
 
 def test_a_terminal_without_utf8_gets_escapes_and_all_digits(monkeypatch):
-    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "ascii"))
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "ascii", newline="\n"))
     print_json({"ä😀": [decoded_json(text.encode(), "json") for text in (NUMBERS, OUT_OF_RANGE)]})
     assert (
         sys.stdout.buffer.getvalue().decode() == f'{{"\\u00e4\\ud83d\\ude00":[{NUMBERS},{OUT_OF_RANGE}]}}\n'

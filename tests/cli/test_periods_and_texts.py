@@ -6,6 +6,7 @@ import pytest
 
 from flowfabric.cli import main
 from flowfabric.sync import FlowFabric
+from flowfabric.util.platform import quote
 from tests.support.codecs import CLASSIFIED, EncryptClassified
 
 pytestmark = pytest.mark.slow
@@ -30,7 +31,7 @@ def test_a_search_prints_its_matches_and_notes_what_it_could_not_read(url, capsy
 def test_a_bulk_action_applies_and_shows_until(url, capsys):
     main(["cancel", "--url", url, "--until", "1h", "--yes"])
     main(["cancel", "--url", url, "--until", "2999-01-01"])
-    assert "--until '2999-01-01" in capsys.readouterr().err
+    assert f"--until {quote('2999-01-01 00:00:00.000Z')}" in capsys.readouterr().err
     with FlowFabric(url) as ff:
         assert ff.runs(state="open").count() == 3
 

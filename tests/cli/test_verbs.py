@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from flowfabric.util.platform import quote
 from tests.cli.conftest import Shell
 
 NOBODY = "{fp:7}:01997b3e-0000-7000-8000-000000000000"
@@ -276,8 +277,12 @@ def test_a_backup_is_a_store_of_its_own(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("url", "code", "words"),
     [
-        ("postgresql://me:secret@db/work?schema=x", 1, "--schema=x --file='a copy' postgresql://me@db/work"),
-        ("valkey://me:secret@db:6379/0", 1, "valkey-cli -h db -p 6379 --rdb 'a copy'"),
+        (
+            "postgresql://me:secret@db/work?schema=x",
+            1,
+            f"--schema=x --file={quote('a copy')} postgresql://me@db/work",
+        ),
+        ("valkey://me:secret@db:6379/0", 1, f"valkey-cli -h db -p 6379 --rdb {quote('a copy')}"),
         ("valkey+cluster://db:6379", 1, "each primary"),
         ("memory://", 1, "nothing to copy"),
         ("sqlite:///nowhere.db", 3, "there is no file"),

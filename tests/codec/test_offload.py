@@ -82,6 +82,7 @@ def test_a_cached_copy_is_used_unless_it_is_incomplete(tmp_path):
 
 
 @pytest.mark.parametrize("prefix", ["", "file://", "local://", "filecache::file://"])
+@pytest.mark.posix("flushing a folder")
 def test_a_local_blob_is_flushed_to_disk(tmp_path, monkeypatch, prefix):
     flushed = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: flushed.append(os.fstat(descriptor).st_ino))

@@ -38,13 +38,13 @@ async def until_waiting(bed, execution_id):
 
 
 async def test_only_the_due_timers_fire_and_no_index_is_read(bed):
-    early, cancelled, late = await delayed(bed, 5, 5, 20)
+    early, cancelled, late = await delayed(bed, 50, 50, 200)
     await bed.execute(CancelExecutionArgs(execution_id=cancelled, reason="not needed"))
     bed.store.index_reads = 0
-    bed.clock.advance(5)
+    bed.clock.advance(50)
     await until_waiting(bed, early)
     assert (await bed.state(cancelled), await bed.state(late)) == ("cancelled", "delayed")
-    bed.clock.advance(15)
+    bed.clock.advance(150)
     await until_waiting(bed, late)
     assert (bed.store.index_reads, bed.runner.cycles[TIMERS.name]) == (0, 1)
 

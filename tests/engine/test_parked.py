@@ -1,6 +1,8 @@
 """Commands whose records an open transaction holds wait outside the batches, or fail if they are repeated."""
 
 import asyncio
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -61,3 +63,10 @@ async def test_a_command_fails_after_the_timeout_and_changes_nothing(bed):
     async with bed.nothing_changed():
         with pytest.raises(errors.StoreTimeout, match="open transaction"):
             await bed.engine.execute(ChangePriorityArgs(execution_id=execution_id, new_priority=5))
+
+
+async def test_the_order_holds_on_a_coarse_clock(bed, monkeypatch):
+    monkeypatch.setattr(
+        parked, "time", SimpleNamespace(monotonic=lambda: 1.0, perf_counter=time.perf_counter)
+    )
+    await test_a_reader_stays_before_the_writer_that_followed_it(bed, monkeypatch)

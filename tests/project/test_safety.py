@@ -97,10 +97,14 @@ def test_only_the_process_pool_has_pipes_that_pickle() -> None:
         for path in sources_with("multiprocessing")
         if "multiprocessing" in imported(ast.parse(path.read_text(encoding="utf-8")))
     ]
-    restart, pool = (ROOT / "src" / "flowfabric" / name for name in ("cli/restart.py", "task/processes.py"))
-    assert sorted(users) == [restart, pool]
-    imports = [line for line in restart.read_text(encoding="utf-8").splitlines() if "multiprocessing" in line]
-    assert imports == ["from multiprocessing import active_children, parent_process"]
+    users.remove(ROOT / "src" / "flowfabric" / "task" / "processes.py")
+    lines = [line.strip() for path in users for line in path.read_text(encoding="utf-8").splitlines()]
+    assert {line for line in lines if "multiprocessing" in line and not line.startswith("#")} == {
+        "from multiprocessing import active_children, parent_process",
+        "from multiprocessing import popen_spawn_win32",
+        "from multiprocessing import resource_tracker",
+        "from multiprocessing.process import BaseProcess",
+    }
 
 
 @pytest.mark.slow

@@ -3,12 +3,12 @@
 import asyncio
 
 import pytest
-import uvloop
 
 from flowfabric import FlowFabric, Task
 from flowfabric.reruns.loop import hook_checks, hooks
 from flowfabric.testing import simulate
 from tests.project.tree import ROOT
+from tests.support.systems import uvloop
 from tests.worker.reruns import why
 
 
@@ -179,5 +179,5 @@ async def test_an_untested_python_and_a_slower_fallback_get_one_warning_each(ff,
 
 
 def test_the_manual_lists_each():
-    text = (ROOT / "docs" / "contributing" / "internals.md").read_text()
+    text = (ROOT / "docs" / "contributing" / "internals.md").read_text("utf-8")
     assert [name for name in hook_checks.CHECKS if f"| {name} |" not in text] == []

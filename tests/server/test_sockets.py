@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import resource
+import sys
 
 import httpx
 import pytest
 
 from flowfabric.server import Role, entry_for
 from tests.server.listening import serving
+from tests.support.polling import until
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime]
 
@@ -190,6 +191,8 @@ async def test_a_client_that_stops_in_the_middle_is_let_go(sent: bytes) -> None:
 
 
 async def test_slow_senders_are_disconnected_while_other_clients_are_served() -> None:
+    import resource  # Windows lacks it, and imports this module.
+
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     async with (
         serving(FF_HEAD_TIMEOUT_MS="2000", FF_BODY_TIMEOUT_MS="2000") as (server, port),
@@ -203,8 +206,15 @@ async def test_slow_senders_are_disconnected_while_other_clients_are_served() ->
         assert (await client.get("/healthz")).status_code == 200
         answers = [statuses(answer) for answer in await asyncio.gather(*waiting)]
     assert answers == [[408]] * len(slow)
-    grown_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
-    assert grown_kib < 64 * 1024
+    grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
+    assert grown * (1 if sys.platform == "darwin" else 1_024) < 64 * 2**20
+
+
+async def test_a_listener_that_the_event_loop_has_closed_is_opened_again() -> None:
+    async with serving() as (server, port):
+        server.servers[0].close()
+        await until(lambda: len(server.servers) == 2)
+        assert statuses(await exchange(port, LAST)) == [200]
 
 
 async def test_connections_above_the_limit_get_503_until_others_close() -> None:

@@ -32,10 +32,8 @@ MODULE_MARKER = re.compile(
 GUARDED = [
     (subprocess.Popen, "__init__", "subprocess"),
     (multiprocessing.process.BaseProcess, "start", "subprocess"),
-    (os, "fork", "subprocess"),
-    (os, "posix_spawn", "subprocess"),
-    (os, "system", "subprocess"),
-    (socket.socket, "bind", "server"),
+    *((os, name, "subprocess") for name in ("fork", "posix_spawn", "system") if hasattr(os, name)),
+    *([] if os.name == "nt" else [(socket.socket, "bind", "server")]),  # There, every event loop binds one.
     (servers, "start_once", "server"),
 ]
 """These are replaced while a test without needs runs. An audit hook would slow down every call of ``id``."""

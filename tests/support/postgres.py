@@ -10,7 +10,6 @@ import ctypes
 import hashlib
 import importlib.util
 import os
-import pwd
 import shutil
 import signal
 import subprocess
@@ -42,7 +41,7 @@ QUICK = {
 }
 READY = ("ready", "standby")
 PR_SET_PDEATHSIG = 1
-_libc = ctypes.CDLL(None)
+_libc = None if os.name == "nt" else ctypes.CDLL(None)
 
 
 class Server:
@@ -229,6 +228,8 @@ def _account() -> dict[str, Any]:
     """The arguments of ``Popen`` that drop root's privileges, with which PostgreSQL refuses to run."""
     if os.geteuid() != 0:
         return {}
+    import pwd  # Windows lacks it, and imports this module.
+
     try:
         nobody = pwd.getpwnam("nobody")
     except KeyError:

@@ -8,6 +8,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from flowfabric.util.extras import install_advice
+from flowfabric.util.platform import quote
 from tests.project.tree import ROOT
 
 
@@ -26,4 +27,4 @@ def test_a_source_tree_that_is_not_installed_is_told_to_install_itself(monkeypat
         raise metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(metadata, "requires", requires)
-    assert "`pip install '.[http]'` in FlowFabric's checkout" in install_advice("http")
+    assert f"`pip install {quote('.[http]')}` in FlowFabric's checkout" in install_advice("http")

@@ -6,13 +6,13 @@ from signal import SIGINT, SIGTERM
 from types import SimpleNamespace
 
 import pytest
-import uvloop
 
 from flowfabric.cli.session import stop_on_signals
 from flowfabric.sync import FlowFabric
 from flowfabric.util import stop_signals
 from flowfabric.worker import stopped_by_signals
 from tests.support.polling import block_until
+from tests.support.systems import uvloop
 
 pytestmark = pytest.mark.central
 
@@ -95,6 +95,7 @@ def test_a_sync_worker_ignores_only_a_duplicate(send, worker, signals, at_once):
     assert worker.stops == at_once
 
 
+@pytest.mark.posix("an event loop's own signal handlers")
 def test_a_worker_drains_although_a_library_has_replaced_the_signal_handler(run, send, worker):
     async def main():
         with stopped_by_signals(worker):

@@ -13,7 +13,7 @@ TEXT = 'name = "Zoë"\n'
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_a_file_is_read_in_the_encoding_that_it_names(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "settings.toml"
-    file.write_text(TEXT, encoding=encoding)
+    file.write_bytes(TEXT.encode(encoding))
     assert read_text(file) == TEXT
     assert read_toml(file) == {"name": "Zoë"}
 
@@ -39,3 +39,10 @@ def test_an_invalid_file_is_reported_with_its_name_and_line(tmp_path: Path, data
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match=r"absent\.toml cannot be read: No such file"):
         read_text(tmp_path / "absent.toml")
+
+
+@pytest.mark.parametrize("folder", ["Users", "work"])
+def test_a_windows_path_in_toml_gets_advice(tmp_path, folder):
+    (file := tmp_path / "settings.toml").write_text(f'url = "sqlite:///C:\\{folder}"')
+    with pytest.raises(InvalidInput, match="Write a path with /"):
+        read_toml(file)

@@ -6,12 +6,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import uvloop
 
 from flowfabric import FlowFabric, Task
 from flowfabric.util import threads
 from flowfabric.worker.executor import THREADS_PER_RUN, install_executor
 from tests.support.polling import until
+from tests.support.systems import uvloop
 from tests.worker.stage import PATIENCE_S, working
 
 SLOTS = 40

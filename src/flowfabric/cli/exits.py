@@ -70,16 +70,17 @@ def run_guarded(run_verb: Callable[[], int]) -> int:
     try:
         code = run_verb()
         sys.stdout.flush()
-    except BrokenPipeError:
-        # The program reading the output has closed the pipe. That is not an error, so discard any further
-        # output.
-        devnull = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(devnull, sys.stdout.fileno())
-        os.close(devnull)
-        return OK
     except KeyboardInterrupt:
         return INTERRUPTED
     except Exception as error:  # noqa: BLE001 - top-level handler, which reports every error as a message
+        from flowfabric.util import platform
+
+        if platform.is_closed_pipe(error):
+            # The program that reads the output has closed the pipe. That is no error, so discard the rest.
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, sys.stdout.fileno())
+            os.close(devnull)
+            return OK
         if os.environ.get("FF_DEBUG"):
             from flowfabric.observability.logs import EscapedTracebacks
 

@@ -49,7 +49,7 @@ alerts for a handler's first failure:
 EPILOGS: Final = {
     "copy": """\
 example:
-  FF_URL=sqlite:///work.db flowfabric copy postgresql://shop@db.internal/shop
+  flowfabric copy --url sqlite:///work.db postgresql://shop@db.internal/shop
 
 Stop all processes that use the source first. After an interruption, repeat the
 same command.""",
@@ -82,7 +82,7 @@ a date, such as =1+1 or 007.""",
 examples:
   flowfabric log
   flowfabric log --key order-4711
-  flowfabric log | grep actor=ana
+  flowfabric log --follow
 
 The actor is the name of the API token or signed-in user, an app's actor=, or the
 user name of a command that opens the store itself. The reason is the note that

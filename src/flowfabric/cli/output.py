@@ -21,6 +21,7 @@ from flowfabric.cli.exits import OK, REFUSED, failure_to_wire, print_failure
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.errors import StoreError
+from flowfabric.util import platform
 from flowfabric.util.escapes import escape_json, escape_line
 
 if TYPE_CHECKING:
@@ -59,7 +60,9 @@ def print_each(arguments: Namespace, outcomes: Iterable[Any], *lines: str, note:
 
 def print_page(arguments: Namespace, page: Any, lines: list[str], cursor: object) -> int:
     """Print one page of a list, with a note on how to fetch the next page; return exit code 0."""
-    note = "" if cursor is None else f"for more results, add --cursor {str(cursor)!r}"
+    note = (
+        "" if cursor is None else f"for more results, add --cursor {platform.quote(str(cursor), always=True)}"
+    )
     return print_result(arguments, page, *lines, note=note)
 
 
@@ -138,7 +141,7 @@ def print_note(*lines: str) -> None:
 def print_progress(text: str) -> None:
     """Overwrite the progress line on standard error. Do nothing if standard error is not a terminal."""
     if sys.stderr.isatty():
-        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+        print(f"{platform.clear_line()}{text}", end="", file=sys.stderr, flush=True)
 
 
 @contextmanager

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import signal
 import sys
 import threading
 import traceback
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli import main
 from flowfabric.cli.exits import REFUSED
+from flowfabric.util import platform
 from flowfabric.util.django_support import load_django_project
 
 if TYPE_CHECKING:
@@ -82,10 +82,9 @@ class ReloadingWorker:
     @asynccontextmanager
     async def _child(self) -> AsyncIterator[asyncio.subprocess.Process]:
         read_end, write_end = os.pipe()
-        command = [sys.executable, "-m", __name__, str(read_end)]
-        child = await asyncio.create_subprocess_exec(
-            *command, env=self._environment, pass_fds=[read_end], start_new_session=True
-        )
+        pipe, options = platform.child_with_pipe(read_end)
+        command = [sys.executable, "-m", __name__, pipe]
+        child = await asyncio.create_subprocess_exec(*command, env=self._environment, **options)
         try:
             # Send the arguments through the pipe, because other users can read a process's command line, and
             # the store's URL may contain a password.
@@ -139,7 +138,7 @@ def _work(descriptor: int) -> int:
 
     def drain_when_closed() -> None:
         pipe.read()
-        os.kill(os.getpid(), signal.SIGTERM)
+        platform.stop_this_process()
 
     threading.Thread(target=drain_when_closed, daemon=True).start()
     if import_app_module(Path(folder), app.partition(":")[0]) is None:
@@ -148,4 +147,4 @@ def _work(descriptor: int) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(_work(int(sys.argv[1])))
+    sys.exit(_work(platform.inherited_pipe(sys.argv[1])))

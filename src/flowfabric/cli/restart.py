@@ -1,7 +1,8 @@
 """Restarting the command in the same process, with ``exec``.
 
-The process keeps its id and its standard streams, so a supervisor notices nothing. The new interpreter gets
-the original environment and working directory, because the application will repeat its changes to them.
+The process keeps its id and its standard streams, so a supervisor notices nothing. On Windows, it waits
+for a child instead. The new interpreter gets the original environment and working directory, because the
+application will repeat its changes to them.
 """
 
 from __future__ import annotations
@@ -18,13 +19,12 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from flowfabric.cli.exits import REFUSED
+from flowfabric.util import platform
 
 EXIT_FUNCTIONS_S: Final = 5.0
 """How long the application's ``atexit`` functions may take. After that, the restart cuts them short."""
 
 _NAME_VARIABLE: Final = "_FLOWFABRIC_PROCESS_NAME"
-_NAME_FILE: Final = Path("/proc/self/comm")
-_ENVIRONMENT_FILE: Final = Path("/proc/self/environ")
 
 
 @dataclass(frozen=True)
@@ -45,8 +45,8 @@ class ProcessStart:
         If ``exec`` fails, print the reason and ``remedy``, and exit: the cleanup cannot be undone.
         """
         environment = self.environment | variables
-        with suppress(OSError):
-            environment[_NAME_VARIABLE] = os.fsdecode(_NAME_FILE.read_bytes()).removesuffix("\n")
+        if name := platform.process_name():
+            environment[_NAME_VARIABLE] = name
         only_once = threading.Lock()
 
         def replace_process() -> NoReturn:
@@ -58,7 +58,7 @@ class ProcessStart:
                     with suppress(AttributeError, OSError, ValueError):  # it is missing or closed
                         stream.flush()
                 os.chdir(self.folder)
-                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606
+                platform.replace_process([sys.executable, *sys.orig_argv[1:]], environment)
             except Exception as error:  # noqa: BLE001 - an audit hook may raise anything
                 print(f"error: the process could not restart: {error}. {remedy}", file=sys.stderr, flush=True)
             finally:
@@ -73,7 +73,7 @@ class ProcessStart:
 
 def restart_obstacle(command: str) -> str | None:
     """Return why a restart would not simply run the subcommand ``command`` again, or None if it would."""
-    if os.name != "posix" or not os.access(sys.executable or "", os.X_OK):
+    if not os.access(sys.executable or "", os.X_OK):
         return "this interpreter cannot be restarted"
     words = sys.argv[1:]
     is_own_command_line = command in words and sys.orig_argv[-len(words) :] == words
@@ -107,18 +107,12 @@ def is_debugged_or_profiled() -> bool:
 def restore_process_name() -> None:
     """Give a restarted process the name by which ``top`` and ``pgrep`` knew it, instead of ``python``."""
     if name := os.environ.pop(_NAME_VARIABLE, None):
-        with suppress(OSError):
-            _NAME_FILE.write_bytes(os.fsencode(name))
+        platform.set_process_name(name)
 
 
 def _original_environment() -> dict[str, str]:
     """Return the environment from before ``sitecustomize`` and Django's settings ran, if Linux has it."""
-    with suppress(OSError):
-        entries = [os.fsdecode(entry).partition("=") for entry in _ENVIRONMENT_FILE.read_bytes().split(b"\0")]
-        # setproctitle overwrites this memory with padding.
-        if all(name and equals for name, equals, _ in entries[:-1]):
-            return {name: value for name, _, value in entries[:-1]}
-    return {name: value for name, value in os.environ.items() if name}
+    return platform.original_environment() or {name: value for name, value in os.environ.items() if name}
 
 
 def _original_folder() -> Path:

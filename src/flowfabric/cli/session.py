@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import getpass
 import logging
+import os
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from flowfabric.cli.exits import INTERRUPTED, OK, invalid_as_usage
+from flowfabric.cli.exits import INTERRUPTED, OK, UsageError, invalid_as_usage
 from flowfabric.cli.output import print_note, printable
 from flowfabric.client.connect import server_engine
 from flowfabric.engine.engine import Engine
@@ -34,9 +35,17 @@ log = logging.getLogger("flowfabric.cli")
 T = TypeVar("T")
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
-    """Run a subcommand's coroutine on a new event loop, using uvloop if it is installed."""
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+def run(work: Coroutine[Any, Any, T], *, runs_handlers: bool = False) -> T:
+    """Run a subcommand's coroutine on a new event loop, using uvloop if it is installed.
+
+    ``FF_EVENT_LOOP`` chooses another for handlers. Windows's selector loop would not do for ``dev`` itself,
+    since it has no subprocesses, nor for a server, since it has at most 512 sockets.
+    """
+    chosen = os.environ.get("FF_EVENT_LOOP", "") if runs_handlers else ""
+    if chosen not in ("", "selector"):
+        work.close()
+        raise UsageError("FF_EVENT_LOOP names no known event loop. Set it to selector, or remove it.")
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop if chosen else _loop_factory()) as runner:
         return runner.run(work)
 
 
@@ -49,10 +58,10 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-def run_until_stopped(work: Coroutine[Any, Any, int | None]) -> int:
+def run_until_stopped(work: Coroutine[Any, Any, int | None], *, runs_handlers: bool = False) -> int:
     """Run a subcommand that uses ``stop_on_signals``, and return its exit code."""
     try:
-        return run(work) or OK
+        return run(work, runs_handlers=runs_handlers) or OK
     except asyncio.CancelledError:
         return INTERRUPTED
 

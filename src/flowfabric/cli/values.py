@@ -216,9 +216,9 @@ def json_payload(text: str, label: str, bytes_max: int | None = None) -> bytes:
     if (fault := json_error(data)) is not None:
         line, problem = fault
         location = source and (f" ({source}, line {line})" if line else f" ({source})")
-        advice = (
-            "Write text in double quotes, as in '\"text\"'." if line else "Rename or remove the duplicate."
-        )
+        from flowfabric.util import platform
+
+        advice = platform.JSON_ADVICE if line else "Rename or remove the duplicate."
         advice = "Flatten the value." if problem == _TOO_DEEP else advice
         raise UsageError(f"{label}{location} {problem}. {advice}")
     return data

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from flowfabric.contracts.questions import ListQuestionsArgs
+from flowfabric.core.instants import moment_of
 from flowfabric.util.json_text import parse_exact
 
 if TYPE_CHECKING:
@@ -144,6 +145,6 @@ def _parsed(text: str, *, is_exact: bool = False) -> Any:
 
 def _instant(at_ms: int) -> datetime:
     try:
-        return datetime.fromtimestamp(at_ms / 1_000, UTC)
+        return moment_of(at_ms / 1_000)
     except (OverflowError, ValueError):
         return datetime.max.replace(tzinfo=UTC)

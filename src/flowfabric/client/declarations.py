@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from flowfabric.contracts.declarations import DeclarationInfo, ListDeclarationsArgs
 from flowfabric.contracts.overlap import OverlapPolicy
 from flowfabric.contracts.policy import ExecutionPolicy
+from flowfabric.core.instants import moment_of
 
 if TYPE_CHECKING:
     from flowfabric.client.run_calls import Sender
@@ -91,7 +92,7 @@ def declaration_view(info: DeclarationInfo) -> Declaration:
         quota_key_template=declared.quota_key_template.text if declared.quota_key_template else None,
         places=declared.places,
         overlap=declared.overlap,
-        published_at=datetime.fromtimestamp(info.published_at / 1_000, UTC),
+        published_at=moment_of(info.published_at / 1_000),
         is_served=info.is_served,
         is_current=info.is_current,
     )

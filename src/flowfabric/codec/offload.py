@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from flowfabric.codec.errors import Undecodable, Unencodable
+from flowfabric.util import platform
 from flowfabric.util.arguments import refusal
 from flowfabric.util.extras import install_advice
 
@@ -129,13 +130,9 @@ class Offload:
         with (folder / name).open("wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            platform.sync_file(file.fileno())
         for changed in (folder, *(path.parent for path in missing)):
-            descriptor = os.open(changed, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            platform.sync_folder(changed)
 
 
 class _Place(NamedTuple):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from flowfabric.contracts.cron import cron_fields
 from flowfabric.contracts.schedules import SCHEDULED_AT_TAG, SCHEDULED_ZONE_TAG, ScheduleTiming
+from flowfabric.core.instants import moment_of
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def _cron_times(timing: ScheduleTiming, after: int) -> Iterator[int]:
     from cronsim import CronSim  # noqa: PLC0415 - imported lazily: few programs need it
 
     fields, zone = cron_fields(timing.cron), timing.zone
-    start = datetime.fromtimestamp(after // 1_000, zone)
+    start = moment_of(after // 1_000, zone)
     if zone is UTC or timing.is_wall_clock:
         for moment in CronSim(" ".join(fields), start):
             yield round(moment.timestamp()) * 1_000
@@ -86,7 +87,7 @@ def local_time(timing: ScheduleTiming, at: int) -> datetime:
     The result has a fixed UTC offset, because Python compares both occurrences of a repeated hour as equal
     within one zone.
     """
-    moment = datetime.fromtimestamp(at / 1_000, timing.zone)
+    moment = moment_of(at / 1_000, timing.zone)
     return moment.astimezone(timezone(moment.utcoffset() or timedelta()))
 
 

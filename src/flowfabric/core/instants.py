@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
 _UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"))
 _WORDS: Final = ((86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1_000, "second"))
 _CALENDAR_END_MS: Final = 253_402_300_799_999
 """The last millisecond of the year 9999."""
+
+
+def moment_of(seconds: float, zone: tzinfo | None = UTC) -> datetime:
+    """Return ``datetime.fromtimestamp``, also before 1970 and after 3001, where that fails on Windows."""
+    try:
+        return datetime.fromtimestamp(seconds, zone)
+    except OSError:
+        return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)).astimezone(zone)
 
 
 def shown_time(at_ms: int | None) -> str:
@@ -21,7 +29,7 @@ def shown_time(at_ms: int | None) -> str:
         return ""
     if at_ms > _CALENDAR_END_MS:
         return f"{at_ms} ms"
-    return datetime.fromtimestamp(at_ms / 1_000, UTC).strftime("%Y-%m-%d %H:%M:%S.") + f"{at_ms % 1_000:03d}Z"
+    return moment_of(at_ms / 1_000).strftime("%Y-%m-%d %H:%M:%S.") + f"{at_ms % 1_000:03d}Z"
 
 
 def shown_duration(length_ms: int) -> str:

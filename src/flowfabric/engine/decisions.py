@@ -49,7 +49,8 @@ class Request:
         doubt: the error of a commit that may have applied the command. The command then writes nothing more,
             and fails with this error unless its rule finds the work done.
         held: the conflict with an open transaction that the latest try met, until the request is parked.
-        blocked_at: when an open transaction first blocked the request or its batch, on the monotonic clock.
+        blocked_at: when an open transaction first blocked the request or its batch. It orders requests, so
+            it is on the performance counter: Windows's monotonic clock moves in steps of 15.6 ms.
         reads: the keys that the command is certain to read.
         prefetch: the keys to load first: ``reads``, those of its fence, and any that a try discovered.
         order_key: a key, of no record, shared by the requests for one computed lock, which keep their order.

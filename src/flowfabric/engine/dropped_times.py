@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from flowfabric.core.instants import moment_of
 from flowfabric.core.rules.schedules.due_times import NO_PROCESS_RUNNING, NO_WORKER
 from flowfabric.util.user_warnings import WarningLog, warn
 from flowfabric.util.warning_codes import Code
@@ -22,8 +22,7 @@ def warn_of_dropped_times(warnings: WarningLog, commit: Commit) -> None:
         if event.name != "schedule_missed" or event.data["reason"] not in (NO_PROCESS_RUNNING, NO_WORKER):
             continue
         first, last = (
-            datetime.fromtimestamp(int(event.data[name] or 0) // 1_000, UTC).isoformat()
-            for name in ("first_at", "last_at")
+            moment_of(int(event.data[name] or 0) // 1_000).isoformat() for name in ("first_at", "last_at")
         )
         times = (
             f"the time {first}" if first == last else f"{event.data['count']} times from {first} to {last}"

@@ -73,13 +73,13 @@ class ParkedCommands:
             if held is None and not (is_patient and request.subject and request.subject in self._subjects):
                 free.append(request)
                 continue
-            request.blocked_at, command = request.blocked_at or time.monotonic(), request.command
+            request.blocked_at, command = request.blocked_at or time.perf_counter(), request.command
             if held is not None and type(command) is DeliverMessageArgs and not held.keys <= command.locked:
                 request.command = replace(command, locked=command.locked | held.keys)
                 free.append(request)
             elif held is not None and not is_patient:
                 request.finish(errors.Contention(_blocked("Try again later."), locked=min(held.keys)))
-            elif held is not None and time.monotonic() - request.blocked_at > held.timeout_ms / 1_000:
+            elif held is not None and time.perf_counter() - request.blocked_at > held.timeout_ms / 1_000:
                 request.finish(errors.StoreTimeout(_blocked("pg_stat_activity shows its session.")))
             else:
                 self._park(request)
@@ -112,7 +112,7 @@ def mark_blocked(batch: list[Request], held: Held) -> None:
     only_read = held.keys.difference(*(request.work.writes for request in batch))
     for request in batch:
         # Note the order of the whole batch, because a reader may be parked after a writer that followed it.
-        request.blocked_at = request.blocked_at or time.monotonic()
+        request.blocked_at = request.blocked_at or time.perf_counter()
         work = request.work
         if work.changed and not (held.keys.isdisjoint(work.writes) and only_read.isdisjoint(work.reads)):
             request.held = held

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from flowfabric.errors import InvalidInput
+from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ POLL_S: Final = 0.1
 class _Server(ThreadingMixIn, WSGIServer):
     """An HTTP server that uses one thread per request, so that a slow request does not block the others."""
 
+    allow_reuse_address = platform.REUSES_ADDRESS
     daemon_threads = True
     request_queue_size = 128
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import httptools
@@ -21,6 +21,7 @@ from flowfabric.server.live.response import ABORT
 from flowfabric.server.request import BODY_ARRIVED
 from flowfabric.server.service import Service
 from flowfabric.server.tokens_file import TokensFile
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Generator
@@ -248,6 +249,7 @@ class Server(uvicorn.Server):
         super().__init__(config)
         self.service = service
         self.tokens_file = tokens_file
+        self._listeners: list[tuple[Any, Any, asyncio.Server]] = []
 
     async def main_loop(self) -> None:
         """Serve until stopped, reloading the tokens file when it changes."""
@@ -259,6 +261,26 @@ class Server(uvicorn.Server):
             await super().main_loop()
         finally:
             watch.cancel()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Start listening, and remember the addresses."""
+        platform.raise_descriptor_limit()
+        await super().startup(sockets)
+        self._listeners = [
+            (one, one.getsockname(), server) for server in self.servers for one in server.sockets
+        ]
+
+    async def on_tick(self, counter: int) -> bool:
+        """Listen again where Windows's event loop has closed a listener, after a reset during an accept."""
+        for index, (listener, address, server) in enumerate(self._listeners):
+            if listener.fileno() < 0 and not self.should_exit:
+                log.warning("the event loop has closed the listener on port %d; listening again", address[1])
+                protocol = server._protocol_factory  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
+                with suppress(OSError):  # The next tick tries again.
+                    new = await asyncio.get_running_loop().create_server(protocol, *address[:2])
+                    self.servers.append(new)
+                    self._listeners[index] = new.sockets[0], address, new
+        return await super().on_tick(counter)
 
     @contextmanager
     def capture_signals(self) -> Generator[None, None, None]:

@@ -33,13 +33,13 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shlex
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, cast
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode
 
 from flowfabric.errors import InvalidInput, StoreUnreachable, StoreUnusable, Unavailable, UnusableConnection
+from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of, scheme_only, split_url, unknown_option
 from flowfabric.util.extras import install_advice
 
@@ -286,13 +286,13 @@ def back_up_store(url: str, file: str, progress: Callable[[int, int], None]) -> 
         StoreError: the store cannot be read, or the backup cannot be written.
     """
     store = store_for(url)
-    target = shlex.quote(file)
+    target = platform.quote(file)
     parts = split_url(url)
     host = parts.netloc.rpartition("@")[2]
     if scheme_of(url) in POSTGRES_SCHEMES:
         user = f"{parts.username}@" if parts.username else ""
         schema = cast("PostgresStore", store).settings.schema
-        database = shlex.quote(f"postgresql://{user}{host}{parts.path}")
+        database = platform.quote(f"postgresql://{user}{host}{parts.path}")
         raise Unavailable(
             f"Back up PostgreSQL with pg_dump --format=custom --schema={schema} --file={target} {database}"
         )
@@ -394,6 +394,10 @@ def _valkey_store(url: str, password: PasswordFunction | None, *, upgrade: bool)
     if has_sentinels and (not options.get("primary") or "socket" in options):
         raise _invalid_url(
             url, f"name a Sentinel's host and the primary, as in {product}+sentinel://host?primary=name"
+        )
+    if "socket" in options and not platform.HAS_UNIX_SOCKETS:
+        raise _invalid_url(
+            url, f"this system has no Unix sockets; name a host, as in {product}://127.0.0.1:6379"
         )
     if not has_tls and options.keys() & {"ca_file", "cert_file", "key_file"}:
         raise _invalid_url(url, f"ca_file, cert_file and key_file need TLS: begin the URL with {product}s")

@@ -7,7 +7,6 @@ Data from a store or from the network is never unpickled.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import importlib
 import inspect
 import io
@@ -23,11 +22,9 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from multiprocessing import resource_tracker
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.util import Finalize
 from operator import attrgetter
-from pathlib import Path
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
@@ -48,8 +45,8 @@ from flowfabric.task.stored_errors.exceptions import (
     failure_of,
     summary,
 )
-from flowfabric.util import django_support
-from flowfabric.util.forks import STOP_SIGNALS, close_in_children, default_signals_in_children
+from flowfabric.util import django_support, platform
+from flowfabric.util.forks import close_in_children, default_signals_in_children
 from flowfabric.util.sentry_scopes import fork_scopes
 
 if TYPE_CHECKING:
@@ -66,9 +63,6 @@ Waiting for the pipe to close is not enough, because a forked subprocess may kee
 
 EXIT_S: Final = 5.0
 """How long a process that has made its last call may take to exit."""
-
-REAP_S: Final = 1.0
-"""How long to wait for the programs of a killed process. One that has changed its user survives the kill."""
 
 _Outcome: TypeAlias = "tuple[ProcessUsage, Any, _SentError | Exception | None]"
 """A call's resource usage, result and error."""
@@ -108,6 +102,7 @@ class ProcessPool:
         wait: PoolWait | None = None,
         run: object = None,
         step_key: str | None = None,
+        is_counted: bool = True,
     ) -> Answer:
         """Call a function in a pool process. Cancelling the call kills the process.
 
@@ -123,6 +118,7 @@ class ProcessPool:
             wait: the run's stopwatch for the time that it waits for a process.
             run: the object under which a place may be reserved for this call.
             step_key: the value of ``step_key()`` in the call.
+            is_counted: whether the call counts towards ``max_runs``.
 
         Raises:
             Unencodable: the function or an argument cannot be pickled. The function has not run.
@@ -140,6 +136,7 @@ class ProcessPool:
             while self._idle and not self._idle[-1].is_alive:
                 self._idle.pop().close()
             process = self._idle.pop() if self._idle else _Process(self._max_runs)
+            process.runs_left += not is_counted
             self._busy.add(process)
             try:
                 usage, value, error = await run_in_thread(
@@ -153,6 +150,25 @@ class ProcessPool:
             self._idle.append(process)
         return Answer(usage, value, error.rebuilt(function.func) if isinstance(error, _SentError) else error)
 
+    async def prepare(self, function: partial[Any], count: int) -> None:
+        """Start processes before the first call, and run a function in each. That does not count as a call.
+
+        Raises:
+            BaseException: the error of the function, or of a process that could not start.
+        """
+        calls = [self.call(function, is_counted=False) for _ in range(count)]
+        for answer in await asyncio.gather(*calls):
+            if answer.error is not None:
+                raise answer.error
+
+    async def retire(self) -> None:
+        """Let the idle processes exit normally, so that they run their exit functions, and kill the rest."""
+        idle = [process for process in self._idle if process.is_alive]
+        try:
+            await asyncio.gather(*(run_in_thread(one.retire, name="flowfabric-process") for one in idle))
+        finally:
+            self.close()
+
     def close(self) -> None:
         """Kill all processes."""
         for process in self._busy:
@@ -165,14 +181,14 @@ class _Process:
     """The worker's handle to one pool process. The process is started by the first call."""
 
     def __init__(self, max_runs: int | None) -> None:
-        self._runs_left = math.inf if max_runs is None else max_runs
+        self.runs_left = math.inf if max_runs is None else max_runs
         context = multiprocessing.get_context("spawn")
         self._pipe, self._far_end = context.Pipe()
         self._far_lifeline, self._lifeline = context.Pipe(duplex=False)
         close_in_children(self._lifeline.fileno())
         arguments = self._far_end, self._far_lifeline, process_preparations()
         self._process = context.Process(target=_serve, args=arguments, name="flowfabric", daemon=True)
-        self._is_killed = False
+        self._is_killed, self._tree = False, platform.ProcessTree()
         # At exit, `multiprocessing` sends SIGTERM, which the process ignores, and then waits for it.
         self._kill_at_exit = Finalize(None, self.kill, exitpriority=0)
 
@@ -185,7 +201,8 @@ class _Process:
     ) -> _Outcome:
         """Send a call to the process and block until it has finished."""
         if self._process.pid is None:
-            self._start()
+            with self._far_end, self._far_lifeline:
+                self._tree.start(self._process)
         error: Exception | None = None
         timeout_s = math.inf if timeout_ms is None else timeout_ms / 1_000
         try:
@@ -205,9 +222,9 @@ class _Process:
                     # sending log records.
                     raise TimeoutError  # noqa: TRY301
             outcome: _Outcome = message
-            self._runs_left -= 1
-            if not self._runs_left:
-                self._retire()
+            self.runs_left -= 1
+            if not self.runs_left:
+                self.retire()
             return outcome
         except TimeoutError:
             error = TimeoutError(f"the step took longer than its timeout of {timeout_s:g} s")
@@ -220,17 +237,7 @@ class _Process:
         died = ChildProcessError(f"process {pid} ended with {how}: it crashed or ran out of memory")
         return ProcessUsage(pid=pid), None, error or died
 
-    def _start(self) -> None:
-        """Start the process with the stop signals blocked, until ``_serve`` has set their handlers."""
-        resource_tracker.ensure_running()  # Its first start unblocks these signals.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-        try:
-            with self._far_end, self._far_lifeline:
-                self._process.start()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-    def _retire(self) -> None:
+    def retire(self) -> None:
         """Let the process exit normally, so that it flushes its files and traces, or else kill it."""
         with suppress(OSError):
             self._pipe.send_bytes(b"")
@@ -252,33 +259,17 @@ class _Process:
         """
         self._is_killed = True
         if self._process.pid is not None and not self._pipe.closed:
-            _kill_group(self._process.pid)
+            self._tree.kill()
             self._process.kill()
 
     def close(self) -> None:
         self.kill()
-        self._process.join()
-        if self._process.pid is not None and not self._pipe.closed:
-            _reap_group(self._process.pid)
+        if self._process.pid is not None:
+            self._process.join()
+        self._tree.close()
         self._pipe.close()
         self._lifeline.close()
         self._kill_at_exit.cancel()
-
-
-def _kill_group(pid: int) -> None:
-    if hasattr(os, "killpg"):
-        # The process group may not exist yet, or may be gone.
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(pid, signal.SIGKILL)
-
-
-def _reap_group(pid: int) -> None:
-    """Collect a killed group's orphans, which the worker inherits if it is a container's first process."""
-    deadline = time.monotonic() + REAP_S
-    with suppress(ChildProcessError):
-        while time.monotonic() < deadline:
-            if not os.waitpid(-pid, os.WNOHANG)[0]:
-                time.sleep(0.005)
 
 
 # Code that runs in the pool process
@@ -286,32 +277,15 @@ def _reap_group(pid: int) -> None:
 
 def _serve(pipe: Connection, lifeline: Connection, preparations: list[Callable[[], None]]) -> None:
     """Serve calls until the worker exits or sends an empty request."""
-    if hasattr(os, "setsid"):
-        # Leave the terminal's process group, so that Ctrl-C reaches only the worker. The worker then lets
-        # running work finish.
-        os.setsid()
-    for number in STOP_SIGNALS:
-        # A supervisor may signal all of the worker's processes, but only the worker decides when a call
-        # stops. Unlike SIG_IGN, a handler is not inherited by the programs that the call starts.
-        signal.signal(number, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-    if sys.platform == "linux":
-        # Let the kernel kill this process group when the worker's end of the lifeline closes. The thread
-        # below cannot do that while a call holds the global interpreter lock.
-        with suppress(OSError):
-            fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
-            fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
-            fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
+    platform.enter_pool_process(lifeline)
     # A daemon process may not have children, but the called function may need to start processes.
     multiprocessing.current_process().daemon = False
     threading.Thread(target=_end_with_worker, daemon=True).start()
     with default_signals_in_children(), suppress(EOFError, OSError):
         while request := pipe.recv_bytes():
             call_context = pipe.recv_bytes()
-            with suppress(OSError):
-                # On Linux, this write resets the process's peak memory counter.
-                Path("/proc/self/clear_refs").write_bytes(b"5")
-            began_s = _cpu_s()
+            platform.reset_peak_bytes()
+            began_s = platform.cpu_s()
             # The context variables that imports set must outlast the call, unlike those that the call sets.
             loaded = _load(request, preparations)
             isolated_context().run(_answer, pipe, loaded, call_context, began_s)
@@ -325,7 +299,7 @@ def _end_with_worker() -> None:
     # Joining alone would also wait for the processes that the worker has forked, which share its pipe.
     while worker.is_alive() and os.getppid() == worker.pid:
         worker.join(POLL_S)
-    _kill_group(os.getpid())
+    platform.kill_own_tree()
     os._exit(1)
 
 
@@ -383,16 +357,9 @@ def _answer(
             pipe.send_bytes(outcome)
 
 
-def _cpu_s() -> float:
-    times = os.times()
-    return time.process_time() + times.children_user + times.children_system
-
-
 def _usage(began_s: float) -> ProcessUsage:
-    peak_bytes = None
-    with suppress(OSError, IndexError):
-        peak_bytes = int(Path("/proc/self/status").read_bytes().split(b"VmHWM:")[1].split()[0]) * 1_024
-    return ProcessUsage(pid=os.getpid(), cpu_ms=round((_cpu_s() - began_s) * 1_000), peak_bytes=peak_bytes)
+    cpu_ms = round((platform.cpu_s() - began_s) * 1_000)
+    return ProcessUsage(pid=os.getpid(), cpu_ms=cpu_ms, peak_bytes=platform.peak_bytes())
 
 
 # Pickling, used by both processes
@@ -514,7 +481,7 @@ def _survives_pickle(error: BaseException) -> bool:
     ):
         return False
     with suppress(Exception):
-        copy = _copy(error)
+        copy = copy_by_pickle(error)
         return (
             type(copy) is type(error) and str(copy) == str(error) and vars(copy).keys() >= vars(error).keys()
         )
@@ -522,12 +489,12 @@ def _survives_pickle(error: BaseException) -> bool:
 
 
 def _stored(error: BaseException) -> _StoredError:
-    classes = tuple(kind for kind in type(error).__mro__ if _copy(kind))
-    attributes = {name: value for name, value in vars(error).items() if _copy([value])}
+    classes = tuple(kind for kind in type(error).__mro__ if copy_by_pickle(kind))
+    attributes = {name: value for name, value in vars(error).items() if copy_by_pickle([value])}
     return _StoredError(failure_of(error), summary(error), classes, attributes)
 
 
-def _copy(value: Any) -> Any:
+def copy_by_pickle(value: Any) -> Any:
     """Return a value after a pickle round trip, or None if the round trip fails."""
     with suppress(Exception):
         return ForkingPickler.loads(ForkingPickler.dumps(value))

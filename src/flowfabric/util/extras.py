@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-import shlex
+
+from flowfabric.util import platform
 
 
 def install_advice(extra: str) -> str:
@@ -20,5 +21,6 @@ def install_advice(extra: str) -> str:
     marker = re.compile(rf"""extra == ['"]{re.escape(extra)}['"]""")
     libraries = [one.partition(";")[0].strip() for one in requirements if marker.search(one)]
     if not libraries:
-        return f"Install the {extra} extra with `pip install '.[{extra}]'` in FlowFabric's checkout."
-    return f"Install the {extra} extra with `pip install {shlex.join(libraries)}`."
+        checkout = platform.quote(f".[{extra}]")
+        return f"Install the {extra} extra with `pip install {checkout}` in FlowFabric's checkout."
+    return f"Install the {extra} extra with `pip install {' '.join(map(platform.quote, libraries))}`."

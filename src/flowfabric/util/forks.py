@@ -10,16 +10,12 @@ import os
 import signal
 import threading
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-STOP_SIGNALS: Final[dict[signal.Signals, Any]] = {
-    signal.SIGTERM: signal.SIG_DFL,
-    signal.SIGINT: signal.default_int_handler,
-}
-"""The signals that stop a worker, with the handlers that they have in a new Python process."""
 
 _descriptors: Final[dict[int, tuple[int, int]]] = {}
 """The device and inode of each descriptor that children lose. Entries of closed descriptors stay behind."""
@@ -54,12 +50,12 @@ def default_signals_in_children() -> Iterator[None]:
 def _before_fork() -> None:
     # A pool may terminate its child at once. That signal has to wait until the child has its own handlers.
     if _workers:
-        _forking.blocked = STOP_SIGNALS.keys() - signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        _forking.blocked = platform.block_stop_signals()
 
 
 def _unblock_signals() -> None:
     if blocked := vars(_forking).pop("blocked", None):
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
+        platform.unblock_signals(blocked)
 
 
 def _in_child() -> None:
@@ -67,7 +63,7 @@ def _in_child() -> None:
         if _workers:
             _workers.clear()
             signal.set_wakeup_fd(-1)
-            for number, default in STOP_SIGNALS.items():
+            for number, default in platform.STOP_SIGNALS.items():
                 if callable(signal.getsignal(number)):
                     signal.signal(number, default)
         while _descriptors:
@@ -83,4 +79,4 @@ def _in_child() -> None:
         _unblock_signals()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_unblock_signals, after_in_child=_in_child)
+platform.register_at_fork(before=_before_fork, after_in_parent=_unblock_signals, after_in_child=_in_child)

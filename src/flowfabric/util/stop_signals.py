@@ -12,7 +12,7 @@ from collections import deque
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.util.forks import STOP_SIGNALS
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -75,12 +75,12 @@ def handle_stop_signals(
             if positions and (position := positions.popleft()):
                 in_loop(number, position)
 
-        loop.add_signal_handler(number, deliver)
+        platform.add_signal_handler(loop, number, deliver)
         of_loop = signal.getsignal(number)
         # Unlike the event loop's handler, this one interrupts system calls, or it would wait for a blocking
         # read. Python resumes the call afterwards.
         signal.signal(number, arrive)
 
-    for number in STOP_SIGNALS:
+    for number in platform.STOP_SIGNALS:
         install(number)
     return signals.received

@@ -24,6 +24,7 @@ _DEEP_KEY: Final = re.compile(
     r"""^[ \t\[]*(?:(?:[\w-]+|"[^"\n]*"|'[^'\n]*')[ \t]*\.[ \t]*){32}""", re.MULTILINE
 )
 """A pattern for very long dotted keys, which take the TOML parser quadratic time and memory to parse."""
+_BACKSLASH_ERROR: Final = re.compile(r"Invalid hex value|Unescaped '\\'")
 _TOO_DEEP: Final = "is nested too deeply. Write plain values, and lists of them"
 _HAS_NULS: Final = "has NUL bytes and looks like UTF-16 without a byte-order mark. Save it as UTF-8"
 _CHUNK_BYTES: Final = 256 * 1_024
@@ -142,7 +143,8 @@ def read_toml(path: str | Path) -> dict[str, Any]:
         raise wrong_file(path, _TOO_DEEP) from None
     except ValueError as error:
         # Besides syntax errors, the parser raises ValueError for a number with thousands of digits.
-        raise wrong_file(path, f"is not valid TOML: {error}") from error
+        advice = ". Write a path with / in place of \\" if _BACKSLASH_ERROR.match(str(error)) else ""
+        raise wrong_file(path, f"is not valid TOML: {error}{advice}") from error
 
 
 def line_of_table(path: str | Path, name: str, number: int) -> str:

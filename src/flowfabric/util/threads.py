@@ -7,7 +7,7 @@ exiting while a call hangs, and stops working after a fork.
 from __future__ import annotations
 
 import asyncio
-import os
+import itertools
 import threading
 from collections import deque
 from concurrent.futures import Future
@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
+
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,9 +48,13 @@ class ThreadPool:
         name: the name of the threads.
         threads_max: the number of threads for each group of calls. Further calls of that group wait.
         delays_exit: whether the interpreter waits for running calls before it exits.
+        is_lasting: whether idle threads stay until the pool is closed, for code with thread-local clients.
     """
 
-    def __init__(self, name: str, threads_max: int, *, delays_exit: bool = False) -> None:
+    def __init__(
+        self, name: str, threads_max: int, *, delays_exit: bool = False, is_lasting: bool = False
+    ) -> None:
+        self._is_lasting = is_lasting
         self._name, self._threads_max, self._delays_exit = name, threads_max, delays_exit
         self._is_closed = False
         self.reset()
@@ -117,7 +123,7 @@ class ThreadPool:
         """Wait for a group that needs a thread. Return None if this thread is to end."""
         with self._changed:
             self._idle += 1
-            for _ in range(EXIT_CHECKS):
+            for _ in itertools.count() if self._is_lasting else range(EXIT_CHECKS):
                 is_woken = self._changed.wait_for(
                     lambda: self._unserved or self._is_closed, IDLE_S / EXIT_CHECKS
                 )
@@ -153,4 +159,4 @@ def _after_fork() -> None:
         pool.reset()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+platform.register_at_fork(after_in_child=_after_fork)

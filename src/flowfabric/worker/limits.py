@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import resource
 import sys
-from pathlib import Path
+
+from flowfabric.util.platform import resident_bytes
 
 
 class Limits:
@@ -28,11 +27,3 @@ class Limits:
             limit_mib = self._max_memory_bytes / 2**20
             return f"its resident size of {size / 2**20:.1f} MiB is above its limit of {limit_mib:.1f} MiB"
         return None
-
-
-def resident_bytes() -> int:
-    """Return this process's resident size, or its peak on systems that do not report the present size."""
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)

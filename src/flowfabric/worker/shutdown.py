@@ -7,7 +7,7 @@ import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.util.forks import STOP_SIGNALS
+from flowfabric.util import platform
 from flowfabric.util.stop_signals import handle_stop_signals
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("flowfabric.worker")
 
-SIGNALS: Final = tuple(STOP_SIGNALS)
+SIGNALS: Final = tuple(platform.STOP_SIGNALS)
 
 
 @contextmanager
@@ -38,4 +38,4 @@ def stopped_by_signals(worker: Worker) -> Iterator[list[signal.Signals]]:
         yield received
     finally:
         for number in SIGNALS:
-            loop.remove_signal_handler(number)
+            platform.remove_signal_handler(loop, number)

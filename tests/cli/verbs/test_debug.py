@@ -14,6 +14,7 @@ from flowfabric.testing import check_recording
 from flowfabric.worker.debugging import recordings
 from tests.server.threaded import served_from_a_thread
 from tests.support import postgres, valkey
+from tests.support.systems import IS_WINDOWS
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +102,8 @@ def test_a_recording_is_private_and_complete_and_saving_it_changes_nothing(shell
     report = shell.json("debug", "billing:ff", "--save", "run.json", run)
     assert (report["ending"], report["arguments"]) == ("failed_step", {"total": "90", "shares": "0"})
     assert shell.json("debug", "billing:ff", "--key", "order-7") == report
-    assert (stored(), file.stat().st_mode & 0o777) == (before, 0o600)
+    assert stored() == before
+    assert file.stat().st_mode & 0o777 == (0o666 if IS_WINDOWS else 0o600)
     assert "Lovelace" not in repr(recordings.load_recording(file))
     assert shell.run("debug", "billing:ff", run, "--save", "run.json")[0] == 2
 

@@ -1,5 +1,6 @@
 """The start-up of `server`, and `new-token`."""
 
+import re
 import sys
 import tomllib
 from pathlib import Path
@@ -70,7 +71,7 @@ def test_a_settings_file_names_the_store_and_the_duties(
 ) -> None:
     file = tmp_path / "flowfabric.toml"
     store = tmp_path / "named.db"
-    file.write_text(f'url = "sqlite:///{store}"\nretention = "off"\nunblock_interval_s = 0\n')
+    file.write_text(f'url = "sqlite:///{store.as_posix()}"\nretention = "off"\nunblock_interval_s = 0\n')
     monkeypatch.setattr("os.environ", {"FF_CONFIG": str(file)})
     assert main(["server"]) == 0
     assert store.exists()
@@ -94,7 +95,7 @@ def test_metrics_without_their_library_name_the_extra_to_install(
     monkeypatch.delitem(sys.modules, "flowfabric.observability.metrics", raising=False)
     monkeypatch.setenv("FF_METRICS", "on")
     assert main(["server", "--url", "memory://"]) == 2
-    assert "the metrics extra with `pip install 'prometheus-client" in capsys.readouterr().err
+    assert re.search("the metrics extra with `pip install ['\"]prometheus-client", capsys.readouterr().err)
     assert begun == []
 
 

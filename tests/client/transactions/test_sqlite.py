@@ -162,6 +162,7 @@ class TestConnections:
         with pytest.raises(errors.UnusableConnection, match="'record' hides"):
             app.within(connection).submit("double", 7)
 
+    @pytest.mark.posix("replacing an open file")
     def test_a_file_that_was_replaced_is_refused(self, app, through_apsw, path, tmp_path) -> None:
         copy = tmp_path / "copy.db"
         back_up(path, str(copy), lambda left, pages: None)

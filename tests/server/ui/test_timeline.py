@@ -236,7 +236,7 @@ async def test_the_tries_of_a_step_share_a_row_across_attempts(start, visit, sim
 async def test_a_failed_step_without_retries_has_its_real_length(start, visit, sim, tick, is_caught):
     async def pay(task: Task):
         async def charge():
-            await asyncio.sleep(0.03)
+            await asyncio.sleep(0.062)  # Windows's clock may lose two ticks of 15.6 ms.
             sim._clock.advance(5_000)
             raise OSError("declined")
 

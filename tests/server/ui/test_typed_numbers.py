@@ -152,7 +152,7 @@ async def test_a_limit_is_read_like_any_whole_number(client, ff, subject):
 def test_no_template_has_a_number_control():
     templates = list((files("flowfabric.server.ui") / "templates").iterdir())
     assert templates
-    assert [one.name for one in templates if 'type="number"' in one.read_text()] == []
+    assert [one.name for one in templates if 'type="number"' in one.read_text("utf-8")] == []
 
 
 async def test_a_quotas_dialog_keeps_a_limit_that_somebody_else_has_changed(client, ff):

@@ -190,6 +190,7 @@ async def test_connect_timeout_counts_for_each_host(gateway):
         ("postgresql://one/work?port=7", (("one", 7),)),
     ],
 )
+@pytest.mark.posix("Unix sockets")
 def test_host_and_port_parameters_override_the_address(url, addresses):
     assert link_of(url, {}).addresses == addresses
 

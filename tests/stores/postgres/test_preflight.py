@@ -193,10 +193,12 @@ class TestRefusals:
     async def test_a_database_that_does_not_exist(self) -> None:
         await refused(PostgresStore(server().url("nowhere")), errors.StoreUnusable, "3D000.*the database")
 
+    @pytest.mark.posix("Unix sockets")
     async def test_a_server_that_is_not_there(self, tmp_path: Path) -> None:
         store = PostgresStore(f"postgresql://me:secret@/work?host={tmp_path}")
         await refused(store, errors.StoreUnreachable, "cannot be reached")
 
+    @pytest.mark.posix("Unix sockets")
     async def test_errors_and_settings_keep_the_password_to_themselves(self, tmp_path: Path) -> None:
         store = PostgresStore(f"postgresql://me:s3cret@/work?host={tmp_path}&password=s3cret")
         with pytest.raises(errors.StoreUnreachable) as raised:

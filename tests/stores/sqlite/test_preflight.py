@@ -89,6 +89,7 @@ class TestDurability:
         assert words in caplog.text
         await refused(path, errors.StoreUnusable, f"file system {file_system}", required_level="D2")
 
+    @pytest.mark.posix("device numbers")
     def test_the_file_system_is_looked_up_by_the_files_device(self, path: str, tmp_path: Path) -> None:
         write(path, b"")
         device = Path(path).stat().st_dev
@@ -175,7 +176,7 @@ class TestRefusals:
         await refused(
             str(tmp_path / "no" / "work.db"),
             errors.StoreUnusable,
-            "directory .*/no does not exist. Create it",
+            r"directory .*[/\\]no does not exist. Create it",
         )
 
     async def test_a_directory(self, tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from flowfabric import errors
 from flowfabric.core.events import Family
@@ -30,6 +29,7 @@ from tests.stores.builders import (
     record_of,
     version_of,
 )
+from tests.support.systems import uvloop
 from tests.support.valkey import Server, server
 
 STREAM = f"{execution_id(1)}/0"

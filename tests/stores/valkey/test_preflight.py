@@ -174,6 +174,7 @@ class TestRefusals:
         finally:
             one.remove()
 
+    @pytest.mark.posix("Unix sockets")
     async def test_a_server_that_is_not_there(self, tmp_path: Path) -> None:
         store = ValkeyStore(Settings(socket=str(tmp_path / "none"), password="s3cret"))
         with pytest.raises(errors.StoreUnreachable) as raised:

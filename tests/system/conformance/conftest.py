@@ -3,9 +3,8 @@
 The suite is part of the package and cannot carry this project's markers, so they are added here.
 """
 
-import uvloop
-
 from flowfabric.testing.conformance import ModelConformance, ProtocolConformance
+from tests.support.systems import uvloop
 
 
 def pytest_asyncio_loop_factories():

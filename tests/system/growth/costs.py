@@ -11,7 +11,7 @@ from pathlib import Path
 import flowfabric
 from flowfabric.testing import Simulation, StoreAround
 
-PACKAGE = f"{Path(flowfabric.__file__).parent}/"
+PACKAGE = f"{Path(flowfabric.__file__).parent.as_posix()}/"
 UNCOUNTED = f"{PACKAGE}testing/", f"{PACKAGE}reruns/loop/hooks.py"
 """The simulation polls by the real clock, through the hooks of the event loop."""
 POLLING = "task/calls/rollback.py:_replay", "testing/simulation/runner.py:Simulation._until_idle"
@@ -50,7 +50,8 @@ def counting():
         is_polling = event != "return"
         return poll
 
-    def tracer_of(path, name):
+    def tracer_of(file, name):
+        path = file.replace("\\", "/")
         label = f"{path.removeprefix(PACKAGE)}:{name}"
 
         def count(_frame, _event, _argument):

@@ -39,10 +39,11 @@ def check(arguments: Namespace) -> int:
         app = load_app(arguments.app)
         use_store_of(app, arguments)
         arguments.namespace = arguments.namespace_given or app.namespace
-        return run(_check_all(app, arguments))
+        kinds = app._kinds_of_extensions()  # noqa: SLF001
+        return run(_check_all(app, arguments, kinds), runs_handlers=True)
 
 
-async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
+async def _check_all(app: FlowFabric, arguments: Namespace, unjournalled: set[str]) -> int:
     checked = held_back = unchecked = 0
     other_kinds: Counter[str] = Counter()
     permits, source_digest = asyncio.Semaphore(CONCURRENCY), source_digest_of(app.handlers)
@@ -85,6 +86,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace) -> int:
                     print_note(f"not checked: {line}")
             checked += len(rows)
     for kind, count in sorted(other_kinds.items()):
-        print_note(f"not checked: {count} of the handler {kind!r}, which this app does not have")
+        if kind not in unjournalled:
+            print_note(f"not checked: {count} of the handler {kind!r}, which this app does not have")
     print_note(f"{checked - unchecked} unfinished runs checked, {held_back} would be held back or go wrong")
     return REFUSED if held_back else OK

@@ -86,7 +86,9 @@ def debug(arguments: Namespace) -> int:
                 print_note(f"saved the recording as {arguments.save}; keep it as private as the store")
         except RecordingError as error:
             raise UsageError(f"{error}.") from error
-        report = run(_follow(app, recording, arguments))
+        if (kind := recording.claim.execution_kind) in app._kinds_of_extensions():  # noqa: SLF001
+            raise UsageError(f"the task {kind!r} keeps no journal to follow. Call its function directly.")
+        report = run(_follow(app, recording, arguments), runs_handlers=True)
     if arguments.json:
         print_result(arguments, _masked(report))
     return {True: OK, False: REFUSED, None: USAGE}[report["fits"]]
@@ -108,7 +110,7 @@ async def _follow(app: FlowFabric, recording: Recording, arguments: Namespace) -
     def show(*lines: str) -> None:
         for line in () if arguments.json else lines:
             rest = " ... (--json prints the rest)" if len(line) > LINE_CHARS_MAX else ""
-            with suppress(BrokenPipeError):  # It must not be raised in the handler.
+            with suppress(OSError):  # A closed pipe must not be raised in the handler.
                 print(printable(mask(line, end=LINE_CHARS_MAX)) + rest, file=output, flush=True)
 
     def show_call(call: CallOutcome) -> None:

@@ -23,7 +23,8 @@ from flowfabric.engine.duties import DutyRunner
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
 from flowfabric.settings import variable
-from flowfabric.stores.urls import is_in_memory, is_server, store_for
+from flowfabric.stores.urls import is_in_memory, is_server, store_for, unless_own_password
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -69,7 +70,7 @@ def init(arguments: Namespace) -> int:
     except OSError as error:
         raise UsageError(f"{path} was not written: {error.strerror}. Choose a different path.") from error
     text = f"Wrote {path}. Start it, and submit work from a second terminal:"
-    commands = f"  flowfabric dev {path}", "  flowfabric submit greet '\"Ada\"'"
+    commands = f"  flowfabric dev {platform.quote(str(path))}", "  flowfabric submit greet --text Ada"
     return print_result(arguments, {"file": str(path)}, text, "", *commands)
 
 
@@ -112,13 +113,16 @@ def dev(arguments: Namespace) -> int:
         worker = ReloadingWorker(folder, f"{module_name}:{attribute}", options, defaults | variables)
         text = f"FlowFabric is running {worker.app} at {address}/ (Ctrl-C stops it)"
         announce = partial(print_result, arguments, {"started": {"address": f"{address}/"}}, text)
-        store = store_for(url, password=getattr(app, "_app", app)._password)  # noqa: SLF001
+        password = unless_own_password(arguments.url_given, getattr(app, "_app", app)._password)  # noqa: SLF001
+        store = store_for(url, password=password)
         return run_until_stopped(_serve(store, settings, listener, worker, announce))
 
 
 def _locate(app: str) -> tuple[Path, str, str]:
     """Split ``file.py[:name]`` or ``module[:name]`` into the import folder, module name and attribute."""
-    target, _, attribute = app.partition(":")
+    drive = Path(app).drive if Path(app).is_absolute() else ""
+    target, _, attribute = app.removeprefix(drive).partition(":")
+    target = drive + target
     if not target.endswith(".py"):
         return Path.cwd(), target, attribute
     path = Path(target).absolute()

@@ -6,7 +6,6 @@ All of them except ``fork`` take either execution ids or a filter.
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -64,6 +63,7 @@ from flowfabric.core.instants import shown_time
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import ExecutionNotEligible
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -351,7 +351,7 @@ async def _require_reason_as_note(engine: AnyEngine, request: StartBulkArgs) -> 
     selected = request.filter if request.act is BulkAct.DELETE else replace(request.filter, open=True)
     matching = await count(replace(selected, reason=request.reason)) if request.reason.strip() else 0
     if matching and matching < (total := await count(selected)):
-        text = shlex.quote(request.reason)
+        text = platform.quote(request.reason)
         raise UsageError(
             f"--reason is ambiguous: as a filter it matches {matching} of the {total} selected runs, but "
             f"{request.act} takes it as a note. Write --failure {text} to {request.act} only those, "

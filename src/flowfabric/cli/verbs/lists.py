@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -17,6 +16,7 @@ from flowfabric.contracts.reads import ExecutionSummary, ListExecutionsResult, L
 from flowfabric.contracts.states import PublicState, state_word
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.instants import shown_time
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -137,4 +137,4 @@ def shown_filter(selection: ExecutionFilter) -> str:
         "--held-back": selection.held_back,
         "--failing": selection.failing,
     }
-    return shlex.join(words + [flag for flag, is_set in switches.items() if is_set])
+    return " ".join(map(platform.quote, words + [flag for flag, is_set in switches.items() if is_set]))

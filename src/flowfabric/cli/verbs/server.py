@@ -6,7 +6,6 @@ import asyncio
 import gc
 import json
 import logging
-import signal
 import sys
 import time
 from typing import TYPE_CHECKING, Final
@@ -29,6 +28,7 @@ from flowfabric.errors import StoreReplaced
 from flowfabric.observability.logs import configure_logging
 from flowfabric.stores.base import Durability
 from flowfabric.stores.urls import store_for
+from flowfabric.util import platform
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -134,7 +134,7 @@ def _reload_on_hangup(server: Server, settings: Settings) -> None:
             server.tokens_file.reload_soon()
 
     if settings.tokens_file is not None or not sys.stderr.isatty():
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
+        platform.on_hangup(asyncio.get_running_loop(), reload)
 
 
 async def _stop(duty_loop: DutyRunner, timeout_ms: int, metrics: Metrics | None) -> None:

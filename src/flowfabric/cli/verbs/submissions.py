@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -33,6 +34,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.wire import to_wire
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import StoreError
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -51,6 +53,12 @@ def submit(arguments: Namespace) -> int:
         )
     options = flag_options(arguments, "run")
     options["creator"] = "cli"
+    if arguments.text is not None:
+        if arguments.input is not None or arguments.many is not None or arguments.arguments:
+            raise UsageError(
+                "--text gives the whole input. Do not combine it with INPUT, --many or --arguments."
+            )
+        arguments.input = json.dumps(arguments.text, ensure_ascii=False)
     if arguments.many is None:
         return run(_submit_one(arguments, options))
     if arguments.input is not None or arguments.idempotency_key is not None:
@@ -99,7 +107,7 @@ async def _submit_many(arguments: Namespace, lines: JsonLines, options: SubmitOp
                         awaited.append(outcome.execution_id)
                     else:
                         print_result(arguments, outcome, outcome.execution_id)
-            except (StoreError, BrokenPipeError, asyncio.CancelledError):
+            except (StoreError, OSError, asyncio.CancelledError):
                 end_progress()
                 first, last = batch[0].number, batch[-1].number
                 print_note(
@@ -166,7 +174,7 @@ async def _wait(engine: AnyEngine, arguments: Namespace, *execution_ids: str) ->
         except TimeoutError as error:
             raise TimeoutError(
                 f"{execution_id} has not ended within the timeout, and was not cancelled. "
-                f"Check it with: flowfabric show '{execution_id}'"
+                f"Check it with: flowfabric show {platform.quote(execution_id)}"
             ) from error
         lines = [shown_payload(view.result)]
         if view.public_state is not PublicState.COMPLETED:

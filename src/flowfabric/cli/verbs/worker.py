@@ -69,7 +69,9 @@ def work(arguments: Namespace) -> int:
     forced_exit = ForcedExit()
     try:
         with preparing(partial(_relocate, arguments.app, *place)) if is_moved else nullcontext():
-            forced_exit.code = run_until_stopped(_serve(app, arguments, settings, forced_exit))
+            forced_exit.code = run_until_stopped(
+                _serve(app, arguments, settings, forced_exit), runs_handlers=True
+            )
         return forced_exit.code
     finally:
         # A process of its own stays watched, because the interpreter still waits for the app's threads.
@@ -105,7 +107,7 @@ def load_app(name: str) -> FlowFabric:
         UsageError: there is no such app. Exceptions raised by the module itself propagate.
     """
     module_name, separator, attribute = name.partition(":")
-    if not (module_name and separator and attribute):
+    if not (module_name and separator and attribute) or attribute[0] in "\\/":  # The colon of a drive.
         raise UsageError(f"{name!r} does not name an app; use the form module:attribute, such as app:ff.")
     if (folder := str(os.getcwd())) not in sys.path:  # noqa: PTH109 - sys.path holds strings
         sys.path.insert(0, folder)

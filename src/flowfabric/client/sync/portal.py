@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 import sys
 import threading
 import weakref
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, S
 from flowfabric.client.run_calls import handler_calls
 from flowfabric.engine.event_loop import OwnerLoop, running_loop
 from flowfabric.reruns.calls import engine_code
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
@@ -195,7 +195,7 @@ def _after_fork() -> None:
         portal.after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+platform.register_at_fork(after_in_child=_after_fork)
 
 
 class Twin(Generic[T]):

@@ -34,6 +34,7 @@ from flowfabric.contracts.history import ListAttemptsArgs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX, RESULT_BYTES_MAX
 from flowfabric.contracts.reads import ReadExecutionContextArgs, ReadExecutionInfoArgs
 from flowfabric.contracts.states import PublicState
+from flowfabric.core.instants import moment_of
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.engine.outages import reading_values
 from flowfabric.reruns.calls import engine_code
@@ -382,4 +383,4 @@ def _error(reason: str, trace: str) -> base.TaskError:
 
 def _datetime(instant_ms: int | None) -> datetime | None:
     """Convert milliseconds to a datetime, which is timezone-aware if ``USE_TZ`` is set."""
-    return None if instant_ms is None else datetime.fromtimestamp(instant_ms / 1_000, timezone.now().tzinfo)
+    return None if instant_ms is None else moment_of(instant_ms / 1_000, timezone.now().tzinfo)

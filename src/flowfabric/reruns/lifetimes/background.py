@@ -21,7 +21,6 @@ import dis
 import functools
 import gc
 import inspect
-import site
 import sys
 from collections import deque
 from contextvars import Context, ContextVar
@@ -40,6 +39,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from flowfabric.reruns.awaits import context_of, frames_of
 from flowfabric.reruns.lifetimes.services import TASK_MODULES, OwnTasks, module_of
+from flowfabric.util.libraries import library_folders
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -71,7 +71,7 @@ _PASSIVE_MODULES: Final = ("flowfabric.errors", "flowfabric.reruns.", "flowfabri
 """FlowFabric's modules whose objects make no call, such as the task factory that a tracer has wrapped."""
 _CALLING_MODULES: Final = ("flowfabric.integrations.", "flowfabric.task.step_declarations")
 """FlowFabric's modules whose objects make calls of ``Task`` for their caller."""
-_INSTALLED: Final = (*site.getsitepackages(), site.getusersitepackages())
+_INSTALLED: Final = library_folders()
 
 
 def busy_branch_names(run: BranchingRun) -> list[str]:

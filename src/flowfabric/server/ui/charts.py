@@ -6,12 +6,12 @@ scale. The small charts in tables have no room for labels, so they draw both on 
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from functools import lru_cache
 from html import escape
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.limits import DAY_MS
+from flowfabric.core.instants import moment_of
 from flowfabric.server.ui.formats import duration, number
 
 if TYPE_CHECKING:
@@ -131,10 +131,10 @@ def bars_of(series: TallySeries, minutes: int, points: Iterable[TallyPoint]) -> 
 
 
 def _typed(at: int) -> str:
-    return f"{datetime.fromtimestamp(at / 1_000, UTC):%Y-%m-%dT%H:%MZ}"
+    return f"{moment_of(at / 1_000):%Y-%m-%dT%H:%MZ}"
 
 
 @lru_cache(1_024)
 def _label(at: int, *, is_day: bool) -> str:
-    start = datetime.fromtimestamp(at / 1_000, UTC)
+    start = moment_of(at / 1_000)
     return f"{start.day} {start:%b} UTC" if is_day else f"{start.day} {start:%b %H:%M} UTC"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.schedules import ScheduleTiming
+from flowfabric.core.instants import moment_of
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.util.json_text import exact_text, indented, parse_exact
 
@@ -147,13 +147,13 @@ def relative(at: int, now: int) -> str:
 
 def wall_time(at: int, zone: str) -> str:
     """Format a timestamp as local time in the given time zone."""
-    moment = datetime.fromtimestamp(at / 1_000, ScheduleTiming(tz=zone).zone)
+    moment = moment_of(at / 1_000, ScheduleTiming(tz=zone).zone)
     return moment.strftime("%a %d %b %Y, %H:%M:%S %Z")
 
 
 def day(at: int) -> str:
     """Format the date in UTC."""
-    return f"{datetime.fromtimestamp(at // 1_000, UTC):%Y-%m-%d}"
+    return f"{moment_of(at // 1_000):%Y-%m-%d}"
 
 
 def percent(rate: float) -> str:

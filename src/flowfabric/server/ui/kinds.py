@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from flowfabric.contracts.tallies import (
@@ -14,6 +13,7 @@ from flowfabric.contracts.tallies import (
     ReadKindHistoryArgs,
 )
 from flowfabric.core.indexes import CREATED, DECLARATIONS, KINDS, SEPARATOR, kind_scope
+from flowfabric.core.instants import moment_of
 from flowfabric.engine.operations.lists import load_outlines, members, namespaces_in
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.charts import Bars, Chart, Panel, outcome_panels
@@ -86,7 +86,7 @@ async def kinds(request: PageRequest) -> Context:
         "since": since,
         "periods": PERIODS,
         "listed": listed,
-        "start": f"{datetime.fromtimestamp(listed.since / 1_000, UTC):%Y-%m-%dT%H:%MZ}",
+        "start": f"{moment_of(listed.since / 1_000):%Y-%m-%dT%H:%MZ}",
         "rows": sorted(map(_row, listed.kinds), key=lambda row: (-row.slowdown, not row.fails_more)),
         "chart": _chart(history, kind),
         "bars": {

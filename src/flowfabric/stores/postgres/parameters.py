@@ -9,13 +9,13 @@ name protect the whole connection, so ``channel_binding=require`` is applied as 
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
 from flowfabric.stores.keepalive import Keepalive
+from flowfabric.util import platform
 from flowfabric.util.addresses import scheme_of, split_url, unknown_option
 
 if TYPE_CHECKING:
@@ -139,7 +139,10 @@ def link_of(url: str, environment: Mapping[str, str]) -> Link:
         addresses = tuple((host, port or first_port) for host, port in addresses)
     if not addresses and "port" in query:
         parameters["port"] = str(_port_of(query["port"]))
-    is_socket = not addresses or any(host.startswith("/") for host, _ in addresses)
+    names_socket = any(host.startswith("/") for host, _ in addresses)
+    if names_socket and not platform.HAS_UNIX_SOCKETS:
+        raise ValueError("this system has no Unix sockets; name a host, such as 127.0.0.1")
+    is_socket = names_socket or (not addresses and platform.HAS_UNIX_SOCKETS)
     if parameters.get("channel_binding") == "require" and (
         is_socket or parameters.get("sslmode") == "disable"
     ):
@@ -215,9 +218,9 @@ def _tls_of(parameters: Mapping[str, str], *, names_authority: bool) -> dict[str
 
 
 def _default_file(name: str) -> str | None:
-    """Return the path of a file in ``~/.postgresql``, or None if it does not exist."""
+    """Return the path of a file in libpq's folder, or None if it does not exist."""
     try:
-        path = Path.home() / ".postgresql" / name
+        path = platform.postgres_folder() / name
         return str(path) if path.exists() else None
     except (RuntimeError, OSError):  # the home directory is missing or inaccessible
         return None

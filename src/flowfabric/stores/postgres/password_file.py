@@ -12,10 +12,10 @@ import logging
 import os
 import re
 import stat
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.util import platform
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -73,11 +73,15 @@ class PasswordFile:
         return list(dict.fromkeys(filter(None, ordered))) or [""]
 
     def _read(self) -> list[str]:
-        path = Path(self._parameters.get("passfile") or os.environ.get("PGPASSFILE") or _default_path())
+        path = Path(
+            self._parameters.get("passfile")
+            or os.environ.get("PGPASSFILE")
+            or platform.postgres_password_file()
+        )
         mode = path.stat().st_mode
         if not stat.S_ISREG(mode):
             reason, remedy = "it is not a plain file", "Name a plain file"
-        elif sys.platform != "win32" and mode & (stat.S_IRWXG | stat.S_IRWXO):
+        elif platform.is_open_to_others(mode):
             reason, remedy = f"its mode {stat.S_IMODE(mode):04o} gives others access", "Set its mode to 0600"
         else:
             return path.read_text(locale.getpreferredencoding(do_setlocale=False), "replace").split("\n")
@@ -103,9 +107,3 @@ def _unescaped(text: str) -> str:
     a:b\c
     """
     return _ESCAPE_OR_END.sub(r"\1", text)
-
-
-def _default_path() -> Path:
-    if sys.platform == "win32":
-        return Path(os.environ["APPDATA"], "postgresql", "pgpass.conf")
-    return Path.home() / ".pgpass"

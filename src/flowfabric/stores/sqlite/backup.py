@@ -23,6 +23,7 @@ from flowfabric.stores.sqlite.schema import (
     check_ownership,
     draw_schema_version,
 )
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -122,8 +123,4 @@ def _publish(partial: str, target: str) -> None:
     except OSError:  # some file systems have no hard links
         _require_absent(target)
         os.rename(partial, target)  # noqa: PTH104 - matches os.link above
-    folder = os.open(Path(target).absolute().parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    platform.sync_folder(Path(target).absolute().parent)

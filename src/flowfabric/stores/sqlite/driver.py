@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric import errors
+from flowfabric.util import platform
 
 try:
     import apsw
@@ -173,7 +174,9 @@ class ApswConnection:
     def _translate(self, error: apsw.Error) -> Exception:
         """Translate an apsw error, using the system's errno where that is more specific."""
         code = apsw_code(error)
-        reason = self._connection.system_errno if code in (_IOERR, _CANTOPEN) else 0
+        reason = (
+            self._connection.system_errno if code in (_IOERR, _CANTOPEN) and platform.REPORTS_ERRNO else 0
+        )
         return _translate_error(error, _CODE_OF_ERRNO.get(reason, code), self._path)
 
 

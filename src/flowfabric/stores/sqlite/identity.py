@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.stores.sqlite.schema import rows_with_retry
+from flowfabric.util import platform
 
 if TYPE_CHECKING:
     from flowfabric.stores.sqlite.driver import Connection, Driver
@@ -68,16 +69,21 @@ class FileIdentity:
         Raises:
             StoreReplaced: the file was replaced, overwritten with a backup, moved or deleted.
         """
+        # On Windows, an open file stays in its place, and asking for its status would open it once more.
+        may_differ = not platform.CAN_MOVE_OPEN_FILES or self._was_written()
+        if may_differ and not _are_near(self._connection.schema_version(), self._schema_version):
+            raise self._replaced("was overwritten with a backup")
+
+    def _was_written(self) -> bool:
+        """Return whether the file has changed since the last call. Raise if the path names another file."""
         try:
             status = os.stat(self._path)  # noqa: PTH116 - hot path, run after each commit
         except FileNotFoundError:
             raise self._replaced("was moved or removed") from None
         if (status.st_dev, status.st_ino) != self._inode:
             raise self._replaced("was replaced")
-        if status.st_mtime_ns != self._written_ns:
-            self._written_ns = status.st_mtime_ns
-            if not _are_near(self._connection.schema_version(), self._schema_version):
-                raise self._replaced("was overwritten with a backup")
+        before, self._written_ns = self._written_ns, status.st_mtime_ns
+        return before != self._written_ns
 
     def _replaced(self, how: str) -> errors.StoreReplaced:
         real = os.path.realpath(self._path)

@@ -13,7 +13,6 @@ during the fork therefore cannot be opened in the child: it would be corrupted w
 
 from __future__ import annotations
 
-import fcntl
 import os
 import threading
 from collections import Counter, defaultdict
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.stores.sqlite.driver import is_safe_to_share
+from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class FileLock:
 
     def _lock(self, path: str, *, shared: bool) -> None:
         try:
-            fcntl.flock(self._descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+            platform.lock_file(self._descriptor, shared=shared)
         except OSError as error:
             raise errors.StoreUnusable(
                 f"{path} is open in another process or connection, and one of the two uses a SQLite version "
@@ -80,11 +80,11 @@ class FileLock:
     @property
     def note(self) -> str:
         """The content of the lock file: the identity of the database file, as last saved by any process."""
-        return os.pread(self._descriptor, _NOTE_BYTES_MAX, 0).decode("ascii", "replace").strip()
+        return platform.read_start(self._descriptor, _NOTE_BYTES_MAX).decode("ascii", "replace").strip()
 
     @note.setter
     def note(self, text: str) -> None:
-        os.pwrite(self._descriptor, text.ljust(_NOTE_BYTES_MAX).encode("ascii"), 0)
+        platform.write_start(self._descriptor, text.ljust(_NOTE_BYTES_MAX).encode("ascii"))
 
     def release(self) -> None:
         """Release the lock. Releasing twice is harmless."""
@@ -120,7 +120,7 @@ def _after_fork() -> None:
     _open_at_fork.update(_users)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+platform.register_at_fork(after_in_child=_after_fork)
 
 
 def _open_lock_file(path: str) -> int:
@@ -135,7 +135,7 @@ def _open_lock_file(path: str) -> int:
     if Path(path).is_dir():
         raise errors.StoreUnusable(f"{path} is a directory. Specify the path of a database file instead.")
     try:
-        return os.open(f"{path}-lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        return os.open(f"{path}-lock", os.O_RDWR | os.O_CREAT, 0o666)
     except OSError as error:
         raise errors.StoreUnusable(
             f"{path}-lock cannot be opened: {error.strerror}. Check the permissions."

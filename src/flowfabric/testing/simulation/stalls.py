@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import site
 import sysconfig
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -18,6 +17,7 @@ from flowfabric.reruns.awaits import frames_of, state_of
 from flowfabric.reruns.branches import BranchingRun
 from flowfabric.reruns.lifetimes.services import module_of
 from flowfabric.testing.simulation.staying import BLOCKED
+from flowfabric.util.libraries import library_folders
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -32,7 +32,7 @@ STALL_S: Final = 3.0
 TIMER_S: Final = 60.0
 """A timer that is due within so many real seconds is waited for, because it may end the stall."""
 
-_LIBRARIES: Final = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+_LIBRARIES: Final = (sysconfig.get_path("stdlib"), *library_folders())
 
 log = logging.getLogger("flowfabric.worker")
 

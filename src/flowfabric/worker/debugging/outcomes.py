@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from flowfabric.codec import Undecodable
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import state_word
+from flowfabric.core.instants import moment_of
 from flowfabric.core.journal.roles import JournalKey, Role, key_of_label, role_of, unescape
 from flowfabric.core.payloads.coded_payloads import coded_header, describe
 from flowfabric.core.payloads.payload_marks import without_marks
@@ -69,7 +69,7 @@ class Outcomes:
             return ""
         match role_of(entry):
             case Role.SLEEP:
-                until = datetime.fromtimestamp(min(entry.wake_at or 0, _LAST_DATE_MS) / 1_000, UTC)
+                until = moment_of(min(entry.wake_at or 0, _LAST_DATE_MS) / 1_000)
                 return f"sleeps until {until:%Y-%m-%d %H:%M:%S} UTC"
             case Role.WAIT:
                 payloads = (payload_text(one.payload, one.payload_encoding) for one in entry.signals)
