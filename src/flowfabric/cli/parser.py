@@ -206,6 +206,7 @@ def _submit_verb(verbs: Any) -> None:
     verb.add("HANDLER", _KIND, dest="kind")
     verb.add("[INPUT]", f"the run's input: {_JSON}", shown="null")
     verb.add("--arguments", _BY_NAME)
+    verb.add("--text TEXT", "a text as the input, in place of INPUT, which needs no quotes of JSON", str)
     verb.add(
         "--many FILE",
         "submit one run per line of JSON in FILE (- for stdin); a line that is not JSON stops the file, "

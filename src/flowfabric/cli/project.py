@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 _VALUES: Final = {
-    ("submit", None): ("input", "many"),
+    ("submit", None): ("input", "many", "text"),
     ("replay", None): ("input",),
     ("fork", None): ("input",),
     ("signal", None): ("payload",),

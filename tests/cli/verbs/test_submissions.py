@@ -38,3 +38,16 @@ def test_a_wrong_policy_is_refused_before_the_store_is_created(shell, policy, pr
     assert shell.run("submit", "greet", "--policy", policy)[0] != 0
     assert problem in shell.err
     assert not (shell.folder / "work.db").exists()
+
+
+@pytest.mark.parametrize("text", ['say "hi" to Zoë', "", "@file", "-", "7"])
+def test_a_text_is_the_input_as_it_is(shell, text):
+    code, execution_id = shell.run("submit", "greet", "--text", text)
+    assert code == 0
+    assert shell.json("show", execution_id.strip())["input"] == text
+
+
+@pytest.mark.parametrize("other", [["1"], ["--many", "-"], ["--arguments"]])
+def test_a_text_excludes_every_other_input(shell, other):
+    assert shell.run("submit", "greet", *other, "--text", "Ada")[0] == 2
+    assert "--text gives the whole input" in shell.err

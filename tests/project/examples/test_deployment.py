@@ -68,8 +68,8 @@ def test_a_failure_shows_in_the_series_that_the_alert_rules_read(terminal, worke
     assert get(terminal, SERVER, "/v1/view/kinds").status_code == 401
     assert set(eventually(lambda: ended("failed"))) == {0}  # Prometheus sees an increase only from a 0.
 
-    assert terminal.run('"app.py"').split()[-1] == str((EXAMPLE / "app.py").read_text().count("\n"))
-    assert "missing.txt does not exist" in terminal.run('"missing.txt"', exit_code=1)
+    assert terminal.run("--text app.py").split()[-1] == str((EXAMPLE / "app.py").read_text().count("\n"))
+    assert "missing.txt does not exist" in terminal.run("--text missing.txt", exit_code=1)
     eventually(lambda: sum(ended("failed")))
     assert (sum(ended("completed")), sum(ended("failed"))) == (1, 1)
     shown = re.findall(r"^ff_.*", (EXAMPLE / "README.md").read_text(), re.MULTILINE)

@@ -615,7 +615,7 @@ async def test_only_an_admin_of_the_namespace_may_delete(client, ff, sim, ran):
 @pytest.mark.slow
 async def test_the_page_of_a_held_back_run_shows_how_to_debug_it(client, ff):
     [run] = await held_runs(ff, "")
-    assert f"flowfabric debug app:ff '{run.execution_id}'" in await read(client, address_of(run))
+    assert f'flowfabric debug app:ff "{run.execution_id}"' in await read(client, address_of(run))
     assert "flowfabric debug" not in await read(client, address_of(await ff.submit("checkout")))
 
 
