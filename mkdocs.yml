@@ -71,6 +71,7 @@ nav:
       - django.md
       - fastapi.md
       - flask.md
+      - celery.md
       - model-sdks.md
       - pydantic-ai.md
       - mcp.md
@@ -126,8 +127,7 @@ nav:
           - reference/lanes.md
           - reference/overrides.md
           - reference/django.md
-          - reference/fastapi.md
-          - reference/flask.md
+          - reference/celery.md
           - reference/model-sdks.md
           - reference/pydantic-ai.md
           - reference/mcp.md

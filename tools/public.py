@@ -24,6 +24,7 @@ PUBLIC = {
     "flowfabric.testing": Module("simulations, and helpers for testing stores", API),
     "flowfabric.worker": Module("the worker and its options", API),
     "flowfabric.integrations.fastapi": Module("FastAPI and Starlette", API),
+    "flowfabric.integrations.celery": Module("Celery", API),
     "flowfabric.integrations.flask": Module("Flask", API),
     "flowfabric.integrations.sqlalchemy": Module(
         "SQLAlchemy: submitting in a session, and exactly-once steps", API

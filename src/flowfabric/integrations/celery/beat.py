@@ -1,0 +1,120 @@
+"""The entries of ``celery beat`` as schedules. Each has a handler that sends the entry's message."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from datetime import UTC, timedelta
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from celery.schedules import crontab, schedule
+
+from flowfabric import errors
+from flowfabric.client.cron import Cron, Every
+from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.core.cron import scheduled_time
+from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.runs import current_runs, leased_engine
+from flowfabric.integrations.celery.sending import send_once
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from flowfabric.integrations.celery.attachment import Attachment
+
+log = logging.getLogger("flowfabric.worker")
+
+_WEEKDAYS: Final = 7
+_DAYS: Final = 31
+
+
+class Entry(NamedTuple):
+    """The handler for one entry."""
+
+    name: str
+    lane: str
+    when: Cron | Every
+    tick: Callable[[], Coroutine[Any, Any, None]]
+
+
+def prefix_of(app: Any) -> str:
+    """Return the start of the names of an app's schedules, which tells them from another app's."""
+    return f"{'celery' if app.main in (None, '__main__') else app.main}.beat:"
+
+
+def entries_of(attachment: Attachment) -> Iterator[Entry]:
+    """Yield the moved tasks' entries, and warn of those that cannot be translated."""
+    app = attachment.celery
+    entries, send = internals.beat_entries(app)
+    for name, entry in entries.items():
+        if not attachment.is_moved(entry.task):
+            continue
+        try:
+            when = _timing_of(entry.schedule, app.timezone)
+        except (ValueError, errors.InvalidInput) as error:
+            problem = f"the beat entry {name!r} does not run, because it cannot be translated: {error}"
+            warn(log, Code.SETTING_IGNORED, problem, "Change it, or pass beat=False and keep `celery beat`")
+            continue
+        # A task of another service may have a queue that no worker of this app serves.
+        lane = internals.routed_queue(app, entry.task, entry.options) if entry.task in app.tasks else None
+        yield Entry(_name_of(app, name), lane or attachment.worker.queues[0], when, _tick_of(entry, send))
+
+
+async def removed_entry() -> None:
+    """Do nothing. This handler has no schedule, which ends that of a removed beat entry."""
+
+
+def _name_of(app: Any, entry: str) -> str:
+    name = f"{prefix_of(app)}{entry}"
+    if len(name) <= NAME_CHARS_MAX and name.isprintable():
+        return name
+    digest = hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()[:16]
+    return f"{''.join(filter(str.isprintable, name))[: NAME_CHARS_MAX // 2]}-{digest}"
+
+
+def _timing_of(when: Any, zone: Any) -> Cron | Every:
+    """Translate one of Celery's schedules, or raise ``ValueError`` with the reason."""
+    if type(when) not in (schedule, crontab):
+        raise ValueError(f"its schedule is of the class {type(when).__name__}")
+    if when.nowfun is not None:
+        raise ValueError("it has a nowfun")
+    if type(when) is schedule:
+        if when.relative or when.run_every < timedelta(seconds=1):
+            raise ValueError("its interval is relative, or shorter than a second")
+        return Every(when.run_every, overlap="allow")
+    if not (name := "UTC" if zone is UTC else getattr(zone, "key", None)):
+        raise ValueError("Celery's setting timezone is missing")
+    # Cron needs either of two day fields to match, and Celery both. So the tick checks the weekday.
+    weekdays = when.day_of_week if len(when.day_of_month) == _DAYS else range(_WEEKDAYS)
+    fields = (
+        (when.minute, 60),
+        (when.hour, 24),
+        (when.day_of_month, _DAYS),
+        (when.month_of_year, 12),
+        (weekdays, _WEEKDAYS),
+    )
+    parts = ("*" if len(values) == count else ",".join(map(str, sorted(values))) for values, count in fields)
+    return Cron(" ".join(parts), tz=name, overlap="allow")
+
+
+def _tick_of(entry: Any, send: Callable[[Any], object]) -> Callable[[], Coroutine[Any, Any, None]]:
+    def send_once_only() -> None:
+        try:
+            send(entry)
+        except Exception as error:
+            # Celery wraps the error. A conflict shows that an earlier attempt has sent its message.
+            if not isinstance(error.__context__, errors.IdempotencyConflict):
+                raise
+
+    async def tick() -> None:
+        """Send the message of a beat entry."""
+        claim, when = leased_engine().lease.claim, entry.schedule
+        due = scheduled_time(claim.tags)
+        has_both_days = type(when) is crontab and len(when.day_of_month) < _DAYS
+        if not (has_both_days and due and due.isoweekday() % _WEEKDAYS not in when.day_of_week):
+            send_once.set(f"celery/beat/{claim.idempotency_key}")
+            await current_runs.get().pool.chore(send_once_only)
+
+    return tick

@@ -1,0 +1,138 @@
+"""Remote control without a broker: ``revoke`` stores its request, and the other commands are refused.
+
+A revocation is a cancelled run whose idempotency key names the task's id. A worker looks for it before each
+start. It is stored before any run is cancelled, so a run that a worker claims meanwhile has not started, and
+only ``terminate`` can stop a running task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.exceptions import ImproperlyConfigured, OperationalError
+from kombu.utils.imports import symbol_by_name
+
+from flowfabric import errors
+from flowfabric.client.submissions import Submissions
+from flowfabric.contracts import CancelExecutionArgs, FindRunArgs
+from flowfabric.contracts.limits import NAME_CHARS_MAX
+from flowfabric.contracts.states import PublicState
+from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.messages import ID_TAG, report_kind
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.integrations.celery.attachment import Attachment
+
+log = logging.getLogger("flowfabric")
+
+REVOKED: Final = "revoked"
+TERMINATED: Final = "terminated"
+EXPIRED: Final = "expired"
+"""These three are Celery's reasons for a revocation, and those of the run's cancellation."""
+REQUEST_KIND: Final = "celery.revoke"
+IDS_AT_ONCE: Final = 50
+_KILLING_SIGNALS: Final = (None, "TERM", "KILL", "SIGTERM", "SIGKILL", 9, 15)
+
+
+def request_of(namespace: str, task_id: str, reason: str) -> FindRunArgs:
+    """Return the query for a request, which raises ``ExecutionNotFound`` if there is none."""
+    if len(task_id) > NAME_CHARS_MAX // 2 or not task_id.isprintable():
+        task_id = hashlib.sha256(task_id.encode(errors="backslashreplace")).hexdigest()
+    return FindRunArgs(namespace=namespace, idempotency_key=f"celery/{reason}/{task_id}")
+
+
+def install_control(attachment: Attachment) -> None:
+    """Replace the app's ``control``, and keep ``send_event`` from the broker."""
+    app, has_broker = attachment.celery, attachment.options.only is not None
+
+    class Control(symbol_by_name(app.control_cls)):  # type: ignore[misc]
+        def revoke(
+            self,
+            task_id: Any,
+            destination: Any = None,
+            terminate: bool = False,  # noqa: FBT001, FBT002 - inherited
+            signal: Any = "SIGTERM",
+            **options: Any,
+        ) -> Any:
+            if terminate and signal not in _KILLING_SIGNALS:
+                problem = f"revoke(terminate=True) kills the task's process, instead of sending it {signal}"
+                warn(log, Code.SETTING_IGNORED, problem, "Remove signal=, or use soft_time_limit")
+            ids = task_id if isinstance(task_id, (list, tuple, set, frozenset)) else [task_id]
+            _revoke(attachment, [str(one) for one in ids], terminate=terminate)
+            return super().revoke(task_id, destination, terminate, signal, **options) if has_broker else None
+
+        def broadcast(self, command: str, *args: Any, **options: Any) -> Any:
+            # A Celery worker that works off its queue greets the others at its start.
+            if command != "hello" and not (has_broker and command == "revoke"):
+                _report(f"remote control and inspect ({command})")
+            return super().broadcast(command, *args, **options)
+
+        def purge(self, *args: Any, **options: Any) -> Any:
+            _report("purge")
+            return super().purge(*args, **options)
+
+        discard_all = purge
+
+    def _report(feature: str) -> None:
+        remedy = "Use `flowfabric list`, `workers` and `cancel`, or the page"
+        if not has_broker:
+            raise ImproperlyConfigured(
+                f"Celery's {feature} needs a broker, which FlowFabric replaces. {remedy}."
+            )
+        warn(log, Code.SETTING_IGNORED, f"Celery's {feature} does not reach the moved tasks", remedy)
+
+    @contextmanager
+    def without_events(*_: Any, **__: Any) -> Iterator[SimpleNamespace]:
+        warn(log, Code.SETTING_IGNORED, "send_event is ignored, because events need a broker", "Log instead")
+        yield SimpleNamespace(send=lambda *_, **__: None)
+
+    app.control_cls = Control
+    vars(app).pop("control", None)
+    if not has_broker:
+        app.events.default_dispatcher = without_events
+
+
+def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> None:
+    app, idle = attachment.store.app, list[str]()
+
+    async def revoke_one(engine: AnyEngine, task_id: str) -> None:
+        for reason in (REVOKED, TERMINATED) if terminate else (REVOKED,):
+            key = request_of(app.namespace, task_id, reason).idempotency_key
+            [command] = await Submissions({}, app.namespace).creations(
+                engine, REQUEST_KIND, [task_id], {"lane": REQUEST_KIND, "idempotency_key": key}
+            )
+            created = await engine.execute(command)
+            await engine.execute(CancelExecutionArgs(execution_id=created.execution_id, reason=reason))
+        is_running = False
+        async for run in app.runs(tags={ID_TAG: task_id}, state="open"):
+            with suppress(errors.ExecutionNotActive, errors.ExecutionNotFound):  # It has ended meanwhile.
+                view = await run.view()
+                if view.execution_kind.startswith(report_kind("")):
+                    continue
+                if view.public_state is PublicState.ACTIVE:
+                    is_running = True
+                else:
+                    await run.cancel(REVOKED)
+        if not is_running:
+            idle.append(task_id)
+
+    async def revoke_all(engine: AnyEngine) -> None:
+        for first in range(0, len(task_ids), IDS_AT_ONCE):
+            await asyncio.gather(*(revoke_one(engine, one) for one in task_ids[first : first + IDS_AT_ONCE]))
+
+    try:
+        attachment.store.call(revoke_all)
+    except errors.StoreError as error:
+        raise OperationalError(str(error)) from error
+    for task_id in idle:
+        internals.mark_unstarted_as_revoked(attachment.celery, task_id)

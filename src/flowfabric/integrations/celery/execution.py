@@ -1,0 +1,273 @@
+"""One execution of a task, in a thread or a pool process, and what its end means for the message."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+from contextlib import contextmanager, nullcontext
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+
+from celery import exceptions, states
+
+from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.internals import Delivery, Traced
+from flowfabric.integrations.celery.lifecycle import InProcess
+from flowfabric.integrations.celery.sending import Held, held, id_of
+from flowfabric.task.declared import are_steps_plain
+from flowfabric.task.process_places import ProcessPlaces
+from flowfabric.task.process_setup import PoolCall
+from flowfabric.task.processes import ProcessPool, copy_by_pickle
+from flowfabric.util import platform
+from flowfabric.util.django_support import call_and_close
+from flowfabric.util.threads import ThreadPool
+from flowfabric.worker.executor import THREAD_PREFIX, THREADS_PER_RUN
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from flowfabric.integrations.celery.attachment import Attachment
+    from flowfabric.integrations.celery.messages import Message
+    from flowfabric.observability.tracing import Tracing
+    from flowfabric.task.leases.engine import LeasedEngine
+
+R = TypeVar("R")
+
+WORKER_LOST: Final = "The worker stopped or died during the task."
+
+
+class Verdict(Enum):
+    """What becomes of a message."""
+
+    DONE = auto()
+    FAILED = auto()
+    RETRIED = auto()
+    REQUEUED = auto()
+    EXPIRED = auto()
+    TERMINATED = auto()
+
+
+class End(NamedTuple):
+    """The end of an execution, about which Celery knows already unless it is a revocation."""
+
+    verdict: Verdict
+    error: BaseException | None = None
+    traceback: str = ""
+
+
+class Pool:
+    """The threads and processes in which one worker executes tasks.
+
+    Args:
+        attachment: the apps.
+        size: the number of tasks that run at once.
+        in_processes: whether all tasks run in processes. Otherwise only those with a time limit do.
+        max_runs: the number of tasks after which a process is replaced.
+    """
+
+    def __init__(
+        self, attachment: Attachment, size: int, *, in_processes: bool, max_runs: int | None
+    ) -> None:
+        self.attachment, self.size, self.in_processes = attachment, size, in_processes
+        self.processes = ProcessPool(ProcessPlaces(size), max_runs)
+        # Celery has a result backend for each thread, so the threads stay.
+        self.threads = ThreadPool(f"{THREAD_PREFIX}-celery", size, delays_exit=True, is_lasting=True)
+        self._chores = ThreadPool("flowfabric-celery", THREADS_PER_RUN, is_lasting=True)
+
+    async def start(self) -> None:
+        """Start the processes, so that no claimed task waits for one."""
+        if self.in_processes:
+            await self.processes.prepare(partial(bool, InProcess(self.attachment)), self.size)
+
+    async def close(self) -> None:
+        """End the processes and the idle threads."""
+        self.threads.close(waits=False, cancels=True)
+        self._chores.close(waits=False, cancels=True)
+        await self.processes.retire()
+
+    async def chore(self, function: Callable[..., R], *args: Any) -> R:
+        """Call Celery's code in a thread, as its worker's main process would. It may block."""
+
+        def call() -> R:
+            with internals.as_worker(self.attachment.celery):
+                return call_and_close(function, *args)
+
+        return await self._chores.run(call)
+
+
+class Execution:
+    """One delivery of a message to a worker.
+
+    Attributes:
+        held: the messages that are left to the caller.
+        process_call: the call in a pool process, while there is one. ``terminate`` cancels it.
+    """
+
+    _delivery: Delivery
+
+    def __init__(self, pool: Pool, leased: LeasedEngine, message: Message, *, is_redelivered: bool) -> None:
+        self.leased, self.task_id = leased, id_of(message)
+        self.held = Held(message.headers["id"], message.headers.get("retries") or 0)
+        self.process_call: asyncio.Task[Any] | None = None
+        self._pool, self._attachment = pool, pool.attachment
+        self._message, self._is_redelivered = message, is_redelivered
+        self._is_terminated = False
+
+    async def run(self, *, was_lost: bool) -> End:
+        """Execute the task, or else end it if an earlier worker has lost it and it may not run again."""
+        held.set(self.held)
+        are_steps_plain.set(True)
+        pool = self._pool
+        end = await (pool.chore if pool.in_processes else pool.threads.run)(self._begin, was_lost)
+        if end is not None:
+            return end
+        hard_s, soft_s = self._delivery.time_limits
+        app = self._attachment.store.app
+        holding = Held(self.held.task_id, self.held.retries, holds_all=self._attachment.store.is_private)
+        name, context = self._delivery.task.name, self._delivery.context
+        arriving = cast("Attachment", InProcess(self._attachment))
+        call = partial(_trace_in_process, arriving, name, context, soft_s, holding)
+        tracing: Tracing | None = app.tracing
+        self.process_call = asyncio.create_task(
+            pool.processes.call(
+                call,
+                None if hard_s is None else max(round(hard_s * 1_000), 1),
+                nullcontext if tracing is None else tracing.for_process(),
+                app._carried.for_process(self._attachment.home[0]),  # noqa: SLF001 - the worker's own
+                partial(self.leased.keep_log, branch=None),
+            )
+        )
+        try:
+            answer = await self.process_call
+        except asyncio.CancelledError:
+            if self._is_terminated and self.leased.lease.stop_reason is None:
+                return End(Verdict.TERMINATED)
+            raise
+        finally:
+            self.process_call = None
+        if answer.error is not None:
+            return await pool.chore(self._end_abruptly, answer.error)
+        traced, messages, passed_soft_s = answer.value
+        self.held.messages += messages
+        if self._delivery.has_plain_request and not (traced.has_failed or passed_soft_s):
+            return self._end(traced)  # This blocks nothing, so it needs no thread.
+        return await pool.chore(self._end, traced, passed_soft_s)
+
+    def terminate(self) -> None:
+        """Kill the task's process."""
+        if self.process_call is not None:
+            self._is_terminated = self.process_call.cancel()
+
+    def _begin(self, was_lost: bool) -> End | None:  # noqa: FBT001 - passed on by position
+        """Receive the message, and execute it here if it needs no process. Return None if it does."""
+        attachment, worker = self._attachment, self._attachment.worker
+        with internals.as_worker(attachment.celery):
+            is_redelivered = self._is_redelivered or was_lost
+            delivery = Delivery(
+                attachment.celery, self._message, worker.hostname, is_redelivered=is_redelivered
+            )
+            self._delivery = delivery
+            if was_lost and not (delivery.task.acks_late or attachment.options.rerun):
+                return self._end_as_lost()
+            if not delivery.receive(worker):
+                return End(Verdict.EXPIRED)
+            needs_process = self._pool.in_processes or any(delivery.time_limits)
+            delivery.accept(None if needs_process else os.getpid())
+            if needs_process:
+                return None
+            try:
+                traced = internals.trace(
+                    attachment.celery, delivery.task.name, delivery.context, worker.hostname
+                )
+            except BaseException as error:  # noqa: BLE001 - such as SystemExit, which must not end the worker
+                return self._end_abruptly(error)
+            return self._end(traced)
+
+    def _end_as_lost(self) -> End:
+        # The worker may have died after the task had stored its result and continued its canvas.
+        state = internals.stored_state(self._delivery.task.backend, self.task_id)
+        if state == states.SUCCESS:
+            return End(Verdict.DONE)
+        error = exceptions.WorkerLostError(WORKER_LOST)
+        if state != states.FAILURE:
+            self._delivery.fail(error)
+        return self._judge(error, "")
+
+    def _end(self, traced: Traced, passed_soft_s: float | None = None) -> End:
+        if passed_soft_s is not None:
+            self._delivery.time_out(passed_soft_s, is_soft=True)
+        self._delivery.finish(traced)
+        return self._judge(*internals.error_of(traced.value)) if traced.has_failed else End(Verdict.DONE)
+
+    def _end_abruptly(self, error: BaseException) -> End:
+        """End an execution whose tracer has not returned."""
+        hard_s, _ = self._delivery.time_limits
+        if isinstance(error, TimeoutError) and hard_s is not None:
+            self._delivery.fail(error := exceptions.TimeLimitExceeded(hard_s))
+            self._delivery.time_out(hard_s, is_soft=False)
+            return self._judge(error, "")
+        if isinstance(error, ChildProcessError) or not isinstance(error, Exception):
+            error = exceptions.WorkerLostError(f"Worker exited prematurely: {error!r}")
+            if self._attachment.options.rerun:
+                return End(Verdict.REQUEUED, error)
+        self._delivery.fail(error)
+        return self._judge(error, "")
+
+    def _judge(self, error: BaseException, traceback: str) -> End:
+        is_retried = isinstance(error, exceptions.WorkerLostError) and any(
+            map(self.held.is_retry, self.held.messages)
+        )
+        if self._delivery.is_requeued:
+            return End(Verdict.REQUEUED, error, traceback)
+        if is_retried or isinstance(error, exceptions.Retry):
+            return End(Verdict.RETRIED, error, traceback)
+        return (
+            End(Verdict.DONE)
+            if isinstance(error, exceptions.Ignore)
+            else End(Verdict.FAILED, error, traceback)
+        )
+
+
+# Code that runs in the pool process
+
+
+def _trace_in_process(
+    attachment: Attachment, name: str, context: dict[str, Any], soft_s: float | None, holding: Held
+) -> tuple[Traced, list[Message], float | None]:
+    """Execute a task. Return its end, the held messages, and the soft time limit if that has passed."""
+    PoolCall.is_running = False  # Declared steps are plain calls, in the task's own threads too.
+    held.set(holding)
+    with internals.as_worker(attachment.celery), _soft_limit(soft_s) as has_passed:
+        traced = internals.trace(attachment.celery, name, context, attachment.worker.hostname)
+    if traced.has_failed and copy_by_pickle(traced) is None:  # The cause of a retry may be any exception.
+        error, traceback = internals.error_of(traced.value)
+        kind = exceptions.Retry if isinstance(error, exceptions.Retry) else Exception
+        traced = traced._replace(value=internals.info_of(kind(str(error))))
+        traced.value.traceback = traceback
+    return traced, holding.messages, soft_s if has_passed.is_set() else None
+
+
+@contextmanager
+def _soft_limit(limit_s: float | None) -> Iterator[threading.Event]:
+    """Raise ``SoftTimeLimitExceeded`` in the block after a time. ``SIGALRM`` is left to the task."""
+    has_passed, is_open = threading.Event(), True
+    if limit_s is None:
+        yield has_passed
+        return
+
+    def interrupt(*_: object) -> None:
+        if is_open:
+            has_passed.set()
+            raise exceptions.SoftTimeLimitExceeded
+
+    signal.signal(platform.INTERRUPT_SIGNAL, interrupt)
+    timer = threading.Timer(limit_s, platform.interrupt_main_thread)
+    timer.start()
+    try:
+        yield has_passed
+    finally:
+        is_open = False
+        timer.cancel()

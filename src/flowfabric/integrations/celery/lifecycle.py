@@ -1,0 +1,108 @@
+"""The start of a worker and of a pool process, with the signals that Celery's own would send."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any
+
+from celery import signals
+
+from flowfabric.engine.event_loop import running_loop
+from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.attachment import find_attachment
+from flowfabric.integrations.celery.store_calls import waiting_loop
+from flowfabric.util.django_support import call_and_close
+
+if TYPE_CHECKING:
+    from flowfabric.integrations.celery.attachment import Attachment
+
+
+class WorkerView:
+    """What receivers of Celery's signals get in place of its worker and its consumer.
+
+    Attributes:
+        queues: the queues that ``celery worker`` would serve.
+        has_pool_started: whether this process has sent ``worker_process_init``.
+    """
+
+    def __init__(self, app: Any) -> None:
+        self.app, self.controller = app, self
+        self.hostname = f"celery@{socket.gethostname()}"
+        self.pool_cls: Any = None
+        self.concurrency: Any = None
+        self.queues: tuple[str, ...] = ()
+        self.has_pool_started = False
+
+    def __str__(self) -> str:
+        return self.hostname
+
+
+def load_worker(attachment: Attachment) -> None:
+    """Import the tasks and send the start signals, unless this process has done that."""
+    if attachment.worker is not None:
+        return
+    if (loop := running_loop()) is None:
+        call_and_close(_load, attachment)
+        return
+    # Django refuses its database in an event loop.
+    context = copy_context()
+    context.run(waiting_loop.set, loop)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(context.run, call_and_close, _load, attachment).result()
+
+
+def _load(attachment: Attachment, *, is_pool_process: bool = False) -> None:
+    app = attachment.celery
+    worker = WorkerView(app)
+    internals.load_tasks(app, worker.hostname)
+    signals.celeryd_init.send(sender=worker.hostname, instance=worker, conf=app.conf, options={})
+    worker.pool_cls, worker.concurrency = app.conf.worker_pool, app.conf.worker_concurrency
+    signals.worker_init.send(sender=worker)
+    settings = {"loglevel": logging.root.level, "logfile": None, "colorize": False}
+    has_own_logging = signals.setup_logging.send(sender=None, format=app.conf.worker_log_format, **settings)
+    if not is_pool_process:  # The worker's handlers get a process's records.
+        if not has_own_logging:
+            for signal, name, form in (
+                (signals.after_setup_logger, "", app.conf.worker_log_format),
+                (signals.after_setup_task_logger, "celery.task", app.conf.worker_task_log_format),
+            ):
+                signal.send(sender=None, logger=logging.getLogger(name), format=form, **settings)
+        signals.celeryd_after_setup.send(sender=worker.hostname, instance=worker, conf=app.conf)
+    worker.queues = internals.consumed_queues(app)
+    attachment.worker = worker
+
+
+def start_pool(attachment: Attachment) -> bool:
+    """Send ``worker_process_init`` in a process that runs tasks. Return False if it has been sent before."""
+    worker = attachment.worker
+    if worker.has_pool_started:
+        return False
+    worker.has_pool_started = True
+    attachment.celery.loader.init_worker_process()
+    signals.worker_process_init.send(sender=worker.hostname)
+    return True
+
+
+class InProcess:
+    """An attachment on its way to a pool process. It arrives loaded, before a task's time limit begins."""
+
+    def __init__(self, attachment: Attachment) -> None:
+        self._home = attachment.home
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_process, self._home
+
+
+def _load_process(module: str, position: int) -> Attachment:
+    attachment = find_attachment(module, position)
+    if attachment.worker is None:
+        _load(attachment, is_pool_process=True)  # A spawned process inherits nothing from `worker_init`.
+    if start_pool(attachment):
+        details = {"sender": attachment.worker.hostname, "pid": os.getpid(), "exitcode": 0}
+        atexit.register(signals.worker_process_shutdown.send, **details)
+    return attachment

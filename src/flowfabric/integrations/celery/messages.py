@@ -1,0 +1,139 @@
+"""The stored forms of a Celery message: a run's input, and the note that describes its further attempts."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from celery.exceptions import ImproperlyConfigured
+from kombu import compression, serialization
+from kombu.utils import json as kombu_json
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.leases import ClaimedWork
+
+ID_TAG: Final = "celery_id"
+NOTE: Final = "celery"
+_PICKLE: Final = "application/x-python-serialize"
+
+
+class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A Celery message. Send it with the task's ``delay``, or with ``send_task``."""
+
+    headers: dict[str, Any]
+    body: str
+    queue: str
+    content_type: str = "application/json"
+    content_encoding: str = "utf-8"
+    is_base64: bool = False
+    compression: str | None = None
+    properties: dict[str, Any] = {}
+    exchange: str = ""
+    routing_key: str = ""
+
+    def decoded_headers(self) -> dict[str, Any]:
+        """Return the headers, with the dates and other types that Celery's JSON preserves."""
+        headers: dict[str, Any] = kombu_json.loads(json.dumps(self.headers))
+        return headers
+
+    def data(self) -> str | bytes:
+        """Return the serialised body."""
+        data = base64.b64decode(self.body) if self.is_base64 else self.body
+        uncompressed: str | bytes = (
+            compression.decompress(data, self.compression) if self.compression else data
+        )
+        return uncompressed
+
+    def payload(self, accept_content: Any) -> Any:
+        """Return the arguments, the keyword arguments and the canvas. Stored data is never unpickled."""
+        accepted = serialization.prepare_accept_content(accept_content or ["json"]) - {_PICKLE}
+        return serialization.loads(self.data(), self.content_type, self.content_encoding, accept=accepted)
+
+
+def message_of(
+    body: Any, headers: dict[str, Any], serializer: str, method: str | None, **fields: Any
+) -> Message:
+    """Serialise a message, and compress its body with ``method`` if that is given.
+
+    Raises:
+        ImproperlyConfigured: the serializer is pickle.
+        EncodeError: the serializer cannot encode the body.
+    """
+    content_type, encoding, data = serialization.dumps(body, serializer)
+    if content_type == _PICKLE:
+        raise ImproperlyConfigured(
+            f"The task {headers['task']} uses the serializer pickle, but FlowFabric never unpickles stored "
+            "data. Use json, or leave the task on the broker with attach(..., only=...)."
+        )
+    if method:
+        data, method = compression.compress(data, method)
+    return Message(
+        headers=json.loads(kombu_json.dumps(headers)),
+        body=data if isinstance(data, str) else base64.b64encode(data).decode(),
+        content_type=content_type,
+        content_encoding=encoding,
+        is_base64=not isinstance(data, str),
+        compression=method or None,
+        **fields,
+    )
+
+
+class Progress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the earlier attempts of a run have left to the next. A replay begins without it.
+
+    Attributes:
+        replay: the number of the run's replays when this was written.
+        retry: the number of retries that the run has once it begins the attempt that this describes.
+        fields: the fields of that attempt's message that differ from the run's input, except the headers.
+        headers: the headers that differ. Those that it lacks are in ``removed``.
+        is_redelivered: whether Celery has put the message back, as opposed to retrying it.
+        interrupted: the index of the attempt whose task a stopping worker has interrupted.
+    """
+
+    replay: int = 0
+    retry: int = 0
+    fields: dict[str, Any] = {}
+    headers: dict[str, Any] = {}
+    removed: tuple[str, ...] = ()
+    is_redelivered: bool = False
+    interrupted: int | None = None
+
+    @classmethod
+    def of(cls, claim: ClaimedWork) -> Progress:
+        """Read a claimed run's note."""
+        text = json.loads(claim.notes).get(NOTE) if claim.notes else None
+        noted = None if text is None else msgspec.json.decode(text, type=cls)
+        return noted if noted and noted.replay == claim.replay_count else cls(replay=claim.replay_count)
+
+    def note(self) -> bytes:
+        """Return the patch for the run's notes. It holds a text, because a patch would merge an object."""
+        return msgspec.json.encode({NOTE: msgspec.json.encode(self).decode()})
+
+    def applied(self, first: Message) -> Message:
+        """Return the current message."""
+        if not (self.fields or self.headers or self.removed):
+            return first
+        headers = {name: value for name, value in first.headers.items() if name not in self.removed}
+        return msgspec.structs.replace(first, headers=headers | self.headers, **self.fields)
+
+    def retried(self, first: Message, message: Message, retry: int) -> Progress:
+        """Return the progress for an attempt with another message."""
+        old, new = msgspec.structs.asdict(first), msgspec.structs.asdict(message)
+        fields = {name: value for name, value in new.items() if name != "headers" and value != old[name]}
+        headers = {
+            name: value for name, value in message.headers.items() if first.headers.get(name, ...) != value
+        }
+        if "body" not in fields:
+            # A retry forgets the texts with which its sender has hidden the arguments.
+            headers = {
+                name: value for name, value in headers.items() if name not in ("argsrepr", "kwargsrepr")
+            }
+        removed = tuple(first.headers.keys() - message.headers.keys())
+        return Progress(replay=self.replay, retry=retry, fields=fields, headers=headers, removed=removed)
+
+
+def report_kind(lane: str) -> str:
+    """Return the name of the failure hook for a lane's messages, which that lane's workers run."""
+    return f"celery.report:{lane}"

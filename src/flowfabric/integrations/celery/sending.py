@@ -1,0 +1,233 @@
+"""Sending: Celery routes a message and fires its signals, and its producer submits a run."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from celery.exceptions import ImproperlyConfigured, OperationalError
+
+from flowfabric import errors
+from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
+from flowfabric.integrations.celery import internals
+from flowfabric.integrations.celery.messages import ID_TAG, Message, message_of, report_kind
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.executions import CreateExecutionArgs
+    from flowfabric.engine.interface import AnyEngine
+    from flowfabric.integrations.celery.attachment import Attachment
+
+log = logging.getLogger("flowfabric")
+
+_URGENT_END: Final = {
+    **dict.fromkeys(("redis", "rediss", "sentinel", "valkey", "valkeys"), "low"),
+    **dict.fromkeys(("amqp", "amqps", "pyamqp", "librabbitmq"), "high"),
+}
+_LOWEST_ON_REDIS: Final = 9
+_PRODUCER_OPTIONS: Final = ("retry", "declare", "timeout", "confirm_timeout")
+
+
+@dataclass
+class Held:
+    """The messages that a running task has sent, and which its worker submits once it has ended.
+
+    Celery sends a retry before it raises, and the way in which the task ends decides whether that message is
+    a further attempt of the same run.
+
+    Attributes:
+        holds_all: whether all messages are held, because the task's process cannot open the store.
+    """
+
+    task_id: str
+    retries: int
+    holds_all: bool = False
+    messages: list[Message] = field(default_factory=list)
+
+    def is_retry(self, message: Message) -> bool:
+        """Return whether a message is a retry of the running task."""
+        return bool(message.headers["id"] == self.task_id and message.headers["retries"] > self.retries)
+
+
+held: Final[ContextVar[Held | None]] = ContextVar("flowfabric_celery_held", default=None)
+send_once: Final[ContextVar[str | None]] = ContextVar("flowfabric_celery_key", default=None)
+"""An idempotency key for the message that is sent in this context."""
+
+
+def install_sender(attachment: Attachment) -> None:
+    """Let the app's ``send_task``, through which every message passes, submit runs for the moved tasks."""
+    app = attachment.celery
+
+    @functools.wraps(app.send_task)
+    def send_task(name: str, *args: Any, **options: Any) -> Any:
+        if attachment.is_moved(name):
+            require_supported(app)
+            internals.replace_producer(app, attachment.is_moved, functools.partial(_publish, attachment))
+        return type(app).send_task(app, name, *args, **options)  # Instrumentations patch the class.
+
+    app.send_task = send_task
+    internals.name_main_tasks_alike(app)
+    if attachment.options.only is None:
+        internals.keep_beat_from_broker(app)
+        internals.hide_missing_host()
+
+
+def require_supported(app: Any) -> None:
+    """Refuse a configuration with which no message could be carried."""
+    if internals.has_rpc_backend(app):
+        raise ImproperlyConfigured(
+            "The result backend rpc:// needs a broker, which FlowFabric replaces. Set result_backend to a "
+            "database or Redis, or remove it."
+        )
+    if app.conf.task_protocol != internals.PROTOCOL:
+        raise ImproperlyConfigured("FlowFabric carries only task_protocol 2. Remove that setting.")
+
+
+def _publish(
+    attachment: Attachment,
+    body: Any,
+    *,
+    headers: dict[str, Any],
+    exchange: Any,
+    routing_key: str,
+    serializer: str,
+    compression: str | None,
+    retry_policy: dict[str, Any],
+    **properties: Any,
+) -> None:
+    """Submit a message, with the arguments of kombu's ``Producer.publish``."""
+    app, exchange = attachment.celery, getattr(exchange, "name", exchange) or ""
+    if app.conf.task_send_sent_event:
+        warn(
+            log,
+            Code.SETTING_IGNORED,
+            "task_send_sent_event is ignored, because events need a broker",
+            "Remove it",
+        )
+    message = message_of(
+        body,
+        headers,
+        serializer,
+        compression,
+        queue=queue_of(app, headers["task"], exchange, routing_key, properties.get("declare")),
+        exchange=exchange,
+        routing_key=routing_key,
+        properties={
+            name: value
+            for name, value in properties.items()
+            if name not in _PRODUCER_OPTIONS and isinstance(value, str | int | float)
+        },
+    )
+    priority_of(attachment, message)  # A refusal must reach the sender, even if the message is held.
+    if (holding := held.get()) is not None and (holding.holds_all or holding.is_retry(message)):
+        holding.messages.append(message)
+        return
+
+    async def submit(engine: AnyEngine) -> None:
+        command = await creation_of(attachment, engine, message, send_once.get())
+        retries, tried = retry_policy.get("max_retries") if properties["retry"] else 0, 0
+        while True:
+            try:
+                await engine.execute(command)  # A repeat has the same id, so it creates no second run.
+            except errors.StoreError as error:
+                if not error.retryable or tried == retries:
+                    raise
+            else:
+                return
+            pause_s = retry_policy.get("interval_start", 0) + tried * retry_policy.get("interval_step", 0.2)
+            await asyncio.sleep(min(pause_s, retry_policy.get("interval_max", 1)))
+            tried += 1
+
+    try:
+        attachment.store.call(submit)
+    except errors.StoreError as error:
+        raise OperationalError(str(error)) from error  # Applications catch this for a broker's outage.
+
+
+async def creation_of(
+    attachment: Attachment, engine: AnyEngine, message: Message, key: str | None = None
+) -> CreateExecutionArgs:
+    """Return the command that submits a message."""
+    hook = FailureHook(kind=report_kind(message.queue), lane_id=message.queue)
+    [command] = await attachment.store.app._submissions.creations(  # noqa: SLF001 - `submit` mints a new id
+        engine,
+        message.headers["task"],
+        [msgspec.to_builtins(message)],
+        {
+            "lane": message.queue,
+            "priority": priority_of(attachment, message),
+            "delay": delay_s_of(attachment.celery, message) or None,
+            "tags": {ID_TAG: id_of(message)},
+            "policy": ExecutionPolicy(on_failure=hook),
+            "idempotency_key": key,
+        },
+    )
+    return command
+
+
+def id_of(message: Message) -> str:
+    """Return the id of a message's task."""
+    task_id = message.headers["id"]
+    return task_id if isinstance(task_id, str) else str(message.decoded_headers()["id"])
+
+
+def delay_s_of(app: Any, message: Message) -> float:
+    """Return the time until a message's ``eta``, by this host's clock, from which Celery has computed it."""
+    if not (text := message.headers.get("eta")):
+        return 0
+    eta = datetime.fromisoformat(text)
+    return max((eta.replace(tzinfo=eta.tzinfo or app.timezone) - datetime.now(UTC)).total_seconds(), 0)
+
+
+def queue_of(app: Any, task: str, exchange: str, routing_key: str, declared: Any = None) -> str:
+    """Return the one queue to which a broker would deliver a message.
+
+    Raises:
+        ImproperlyConfigured: the exchange is not direct, or has no such queue or several.
+    """
+    if not exchange:
+        return routing_key
+    bindings = [
+        (queue.name, binding.exchange.type, binding.routing_key)
+        for queue in (*app.amqp.queues.values(), *(declared or ()))
+        for binding in (queue, *getattr(queue, "bindings", ()))
+        if getattr(getattr(binding, "exchange", None), "name", None) == exchange
+    ]
+    if kinds := {kind for _, kind, _ in bindings} - {"direct"}:
+        routing = "a broadcast queue" if "fanout" in kinds else f"{min(kinds)} routing"
+        problem = f"uses {routing} through the exchange {exchange!r}, which needs a broker"
+    elif len(names := {name for name, _, key in bindings if key == routing_key}) == 1:
+        return str(names.pop())
+    else:
+        problem = (
+            f"reaches {len(names)} queues by the exchange {exchange!r} and the routing key {routing_key!r}"
+        )
+    raise ImproperlyConfigured(
+        f"The task {task} {problem}. Route it to one queue with a direct exchange, or leave it on the broker "
+        "with attach(..., only=...)."
+    )
+
+
+def priority_of(attachment: Attachment, message: Message) -> int:
+    """Return a message's priority as that of a run, for which higher is more urgent.
+
+    Raises:
+        ImproperlyConfigured: the message has a priority, and nothing says which end is urgent.
+    """
+    given = message.properties.get("priority")
+    scheme = str(attachment.celery.conf.broker_write_url or "").partition(":")[0].partition("+")[0]
+    urgent = attachment.options.urgent or _URGENT_END.get(scheme)
+    if urgent is None and given is not None:
+        raise ImproperlyConfigured(
+            f"The task {message.headers['task']} has a priority, but brokers differ in which end is urgent. "
+            'Pass urgent="low" to attach if 0 is the most urgent, as on Redis, or else urgent="high".'
+        )
+    level = max(int(given or 0), 0)
+    return max(_LOWEST_ON_REDIS - level, 0) if urgent == "low" else level

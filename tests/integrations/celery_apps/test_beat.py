@@ -1,0 +1,123 @@
+"""Beat entries are schedules with the times that Celery computes."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from celery import Celery, signals
+from celery.beat import BeatLazyFunc, Scheduler, Service
+from celery.schedules import crontab, schedule
+
+from flowfabric import FlowFabric, sync
+from flowfabric.integrations.celery import attach
+from flowfabric.testing import simulate
+from tests.support.polling import block_until
+
+pytestmark = pytest.mark.slow
+
+
+def celerys_times(app, fields, start, end):
+    times, now = [], start
+    when = crontab(**fields, nowfun=lambda: now.astimezone(app.timezone), app=app)
+    while (now := now + when.remaining_estimate(now.astimezone(app.timezone))) < end:
+        times.append(now)
+    return times
+
+
+@pytest.mark.parametrize(
+    ("fields", "days"),
+    [
+        ({"minute": 30, "hour": 7, "day_of_week": "mon-fri"}, 8),
+        ({"minute": 0, "hour": 0, "day_of_month": "1-7", "day_of_week": "sun,wed"}, 45),
+        ({"minute": "*/20", "hour": "*/11", "day_of_month": "2-30/2"}, 4),
+    ],
+)
+async def test_a_crontab_fires_when_celerys_would(app, fields, days):
+    app.conf.timezone = "Asia/Tokyo"
+    app.conf.beat_schedule = {"report": {"task": "elsewhere", "schedule": crontab(**fields)}}
+    ff = FlowFabric()
+    attach(app, ff)
+    async with simulate(ff) as sim:
+        start = datetime.fromtimestamp(await ff.engine.now() / 1_000, UTC)
+        await sim.advance(timedelta(days=days))
+        sent = sorted([(await run.view()).created_at // 60_000 async for run in ff.runs(kind="elsewhere")])
+    expected = celerys_times(app, fields, start, start + timedelta(days=days))
+    assert sent == [int(one.timestamp()) // 60 for one in expected]
+    assert sent
+
+
+def test_entries_keep_their_arguments_and_options_and_may_be_added_late(app, ff, did):
+    attach(app, ff)
+
+    @app.define(bind=True)
+    def note(self, word, end=""):
+        did.append((word + end, self.request.delivery_info["routing_key"]))
+
+    app.conf.task_queues = {"celery": {}, "mail": {}}
+    entry = {"args": [BeatLazyFunc(lambda: "lazy")], "kwargs": {"end": "!"}, "options": {"queue": "mail"}}
+    app.conf.beat_schedule = {"first": {"task": "note", "schedule": 3_600, **entry}}
+    app.on_after_finalize.connect(
+        lambda sender, **_: sender.add_periodic_task(60, note.s("x\n" * 300)), weak=False
+    )
+    with ff.worker():
+        for one in block_until(lambda: len(found := ff.schedules()) == 2 and found):
+            one.trigger()
+        block_until(lambda: len(did) == 2)
+    assert sorted(did) == [("lazy!", "mail"), ("x\n" * 300, "celery")]
+
+
+def test_an_entry_that_cannot_be_translated_is_named(app, ff, caplog):
+    class Own(schedule):
+        pass
+
+    timings = {"own": Own(60), "quick": 0.5, "relative": schedule(60, relative=True), "fine": 60}
+    app.conf.beat_schedule = {name: {"task": "job", "schedule": when} for name, when in timings.items()}
+    attach(app, ff)
+    ff.worker()
+    assert [name for name in timings if f"the beat entry '{name}' does not run" in caplog.text] == list(
+        timings
+    )[:3]
+    assert [name for name in ff.handlers if ".beat:" in name] == ["shop.beat:fine"]
+
+
+@pytest.mark.parametrize(
+    ("options", "names"),
+    [({}, ["a", "b"]), ({"beat": False}, []), ({"only": ["a"]}, []), ({"only": ["a"], "beat": True}, ["a"])],
+)
+def test_only_the_moved_tasks_entries_run_and_only_if_beat_is_on(app, ff, options, names):
+    app.conf.beat_schedule = {name: {"task": name, "schedule": 60} for name in "ab"}
+    attach(app, ff, **options)
+    ff.worker()
+    assert [name.removeprefix("shop.beat:") for name in ff.handlers if ".beat:" in name] == names
+
+
+def test_a_backend_without_expiry_is_cleaned_up(app, ff, tmp_path):
+    app.backend_cls = f"file://{tmp_path}"
+    attach(app, ff)
+    ff.worker()
+    assert ff.handlers["shop.beat:celery.backend_cleanup"].schedule.cron == "0 4 * * *"
+
+
+@pytest.mark.usefixtures("app")
+def test_a_removed_entry_stops_and_another_apps_goes_on(tmp_path):
+    def deploy(main, entries, expected):
+        app = Celery(main, broker="memory://", set_as_current=False)
+        app.conf.beat_schedule = {name: {"task": "job", "schedule": 3_600} for name in entries}
+        with sync.FlowFabric(f"sqlite:///{tmp_path}/work.db") as ff:
+            attach(app, ff, process=False)
+            with ff.worker():
+                block_until(lambda: sorted(one.name for one in ff.schedules()) == expected)
+
+    deploy("mail", "a", ["mail.beat:a"])
+    deploy("shop", "ab", ["mail.beat:a", "shop.beat:a", "shop.beat:b"])
+    deploy("shop", "b", ["mail.beat:a", "shop.beat:b"])
+    deploy("shop", "ab", ["mail.beat:a", "shop.beat:a", "shop.beat:b"])
+
+
+def test_celerys_own_beat_sends_without_a_broker(app, ff, monkeypatch):
+    app.conf.beat_schedule = {"report": {"task": "job", "schedule": 60}}
+    attach(app, ff, beat=False)
+    beat = Service(app, scheduler_cls="celery.beat:Scheduler")
+    monkeypatch.setattr(Scheduler, "_ensure_connected", lambda _: pytest.fail("it has connected"))
+    signals.beat_init.send(sender=beat)
+    beat.scheduler.apply_entry(beat.scheduler.schedule["report"], beat.scheduler.producer)
+    assert ff.runs(kind="job").count() == 1

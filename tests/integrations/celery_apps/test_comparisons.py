@@ -1,0 +1,58 @@
+"""One program gives the same results, states, signals and executions on Celery's own worker and on ours."""
+
+import pytest
+
+from tests.cli.moves.moving import url_of
+from tests.integrations.celery_apps.sides import compare
+
+pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.realtime, pytest.mark.timeout(450)]
+
+# These are the differences that the reference lists.
+ONLY_ON_CELERY = {
+    # Celery receives a message long before it is due.
+    "expired": "received add",
+    "expired retry": "received retries_later",
+    "revoke waiting": "received add",
+    # Celery ends a process with SIGTERM, which unwinds the task.
+    "hard limit": "postrun slow None",
+    "terminate": "postrun gated None",
+}
+
+
+def without_listed_differences(theirs, ours):
+    for case, event in ONLY_ON_CELERY.items():
+        if case in theirs:
+            assert theirs[case]["events"].pop(event, 0) >= ours[case]["events"].pop(event, 0)
+    return theirs, ours
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgres", "valkey"])
+def test_processes_do_what_celerys_prefork_pool_does(tmp_path, store):
+    theirs, ours = without_listed_differences(*compare(tmp_path, url_of(store, tmp_path, "work"), "prefork"))
+    assert ours == theirs
+    assert ours["nested"]["outcome"] == [9, "SUCCESS"]
+    assert ours["retry"]["events"]["prerun again retries=2"] == 1
+
+
+def test_threads_do_what_celerys_thread_pool_does_and_get_both_start_signals(tmp_path):
+    theirs, ours = without_listed_differences(
+        *compare(tmp_path, url_of("sqlite", tmp_path, "work"), "threads")
+    )
+    ours["worker"]["outcome"].remove("worker_process_init")
+    ours["process"]["outcome"][0][1].remove("worker_process_init")
+    assert ours == theirs
+
+
+@pytest.mark.parametrize(
+    ("store", "pool"), [("sqlite", "prefork"), ("postgres", "threads"), ("valkey", "prefork")]
+)
+def test_a_stopping_worker_waits_and_a_killed_one_loses_no_message(tmp_path, store, pool):
+    theirs, ours = compare(tmp_path, url_of(store, tmp_path, "work"), pool, "stops", SIDE_VISIBILITY="1")
+    assert ours["stopped"] == theirs["stopped"]
+    assert ours["killed with acks_late"] == theirs["killed with acks_late"]
+    assert ours["killed with acks_late"]["events"]["start"] == 2
+    assert (theirs["killed"]["outcome"], ours["killed"]["outcome"]) == (
+        "PENDING",
+        ["WorkerLostError", "FAILURE"],
+    )
+    assert ours["killed"]["events"] == theirs["killed"]["events"] | {"failure gated WorkerLostError": 1}
