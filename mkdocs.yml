@@ -98,6 +98,7 @@ nav:
       - repository/SECURITY.md
   - Examples:
       - repository/examples/README.md
+      - repository/examples/celery_shop/README.md
       - repository/examples/django_shop/README.md
       - repository/examples/chat/README.md
       - repository/examples/large_files/README.md
