@@ -28,10 +28,10 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 .SUFFIXES:
 .DELETE_ON_ERROR:
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-alerts test-all test-browser test-failover test-pgbouncer test-redis test-rest test-typescript test-versions coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
+.PHONY: help demo test test-alerts test-all test-browser test-failover test-pgbouncer test-redis test-rest test-typescript test-versions test-windows coverage compat check format bench docs site campaign lower-bounds peers dist lock clean
 
 help: ## show this list
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | while IFS='	' read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
+	@sed -n 's/^\([a-z-]*\):.*## /\1 /p' Makefile | while read -r name text; do printf '  make %-14s %s\n' "$$name" "$$text"; done
 	@echo
 	@echo '  PYTHON=python3.12 chooses the interpreter of a new .venv; ARGS="-k lease" reaches pytest, campaign, bench and demo.'
 
@@ -72,6 +72,9 @@ test-typescript: $(READY) ## generate, type-check and run the TypeScript client;
 test-versions: $(READY) ## test the oldest and newest Python, servers and libraries; ARGS="--help" says what it needs
 	@$(TRY_UV)
 	@$(PY) -m tests.project.versions --jobs $(JOBS) $(ARGS)
+
+test-windows: $(READY) ## test on Windows Python under Wine; ARGS="--help" says what it needs
+	@$(PY) -m tests.system.windows $(ARGS)
 
 coverage: $(READY) ## measure the source lines that the quick and the other tests reach; ARGS="--part quick" runs one part
 	@$(PY) -m tools.line_coverage -n $(JOBS) --dist worksteal $(ARGS)
@@ -122,7 +125,7 @@ lock: ## pin requirements/*.txt anew; UPGRADE=1 takes the newest versions allowe
 	@requirements/lock $(if $(UPGRADE),--upgrade)
 
 clean: ## remove the environments, caches and build products
-	@rm -rf .venv .bench-venv .demo-venv .site-venv .uv-venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+	@rm -rf .venv .bench-venv .demo-venv .site-venv .uv-venv .windows .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Creates the environment that holds the target, with the packages of the first prerequisite.

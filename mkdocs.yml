@@ -42,6 +42,7 @@ nav:
       - how-it-works.md
       - contract.md
       - coming-from.md
+      - systems.md
   - Writing handlers:
       - handlers.md
       - values.md

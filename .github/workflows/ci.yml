@@ -1,4 +1,4 @@
-# Every job calls make targets, so a failure can be reproduced in a checkout with the same command.
+# Every job calls make targets or the README's commands, so a failure can be reproduced in a checkout with the same command.
 name: CI
 
 on:
@@ -56,6 +56,50 @@ jobs:
       - run: make test-failover
       - run: make test-pgbouncer
       - run: make test-redis
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make demo
+      - run: make test
+
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 45
+    steps:
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m pip install -r requirements/dev.txt
+      - run: python -m pip install --no-deps -e .
+      - run: python examples/document_review/demo.py
+      - run: python -m pytest --part quick -n 4 --dist worksteal
+      - run: python -m tests.campaigns.soak --store sqlite --seconds 120
+
+  wine:
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm # has Wine 8
+      options: --init --shm-size=1g
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: apt-get update && apt-get install --yes --no-install-recommends wine wine64
+      - run: make test-windows
 
   compat:
     runs-on: ubuntu-24.04

@@ -66,7 +66,7 @@ def run(store, given):
     finally:
         deployment.remove(keep_store=given.keep or not passed)
     if passed and not given.keep:
-        shutil.rmtree(folder)
+        shutil.rmtree(folder, ignore_errors=True)  # Windows keeps this process's open ledger.
     print(
         f"{store}: {'passed' if passed else f'FAILED; the ledger and the logs are in {folder}'}", flush=True
     )

@@ -12,6 +12,7 @@ import sys
 import traceback
 from contextlib import suppress
 
+from flowfabric.util import platform
 from tests.campaigns.soak import ledger
 from tests.campaigns.soak.app import ff
 from tests.campaigns.soak.cases import Case
@@ -42,7 +43,7 @@ async def play(feature, client, store, seed, stopping):
 
 async def main(store, seed, mode):
     client, stopping = os.environ[ledger.ROLE_VARIABLE], asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    platform.add_signal_handler(asyncio.get_running_loop(), signal.SIGTERM, stopping.set)
     async with ff, asyncio.TaskGroup() as group:
         ledger.write("ready")
         for feature in features_for(store, plant=mode == "plant"):

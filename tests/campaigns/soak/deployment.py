@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from tests.campaigns.soak import ledger
+from tests.campaigns.soak import ledger, signals
 from tests.campaigns.soak.app import RETENTION_S
 from tests.campaigns.soak.cases import CLIENTS
 from tests.support.polling import until
@@ -30,7 +30,8 @@ LOOK_S = 0.05
 NO_STORE = 3
 """The exit code of a worker or server that finds no store when it starts."""
 PR_SET_PDEATHSIG = 1
-_libc = ctypes.CDLL(None)
+LAUNCHER = (signals.__name__,) if signals.IS_WINDOWS else ()
+_libc = None if signals.IS_WINDOWS else ctypes.CDLL(None)
 
 
 @dataclass(frozen=True)
@@ -65,19 +66,19 @@ class Process:
         self.kill()
         with (ledger.run_folder() / "logs" / f"{self.role}.log").open("ab") as log:
             self.popen = subprocess.Popen(
-                [sys.executable, "-m", *self._arguments],
+                [sys.executable, "-m", *LAUNCHER, *self._arguments],
                 cwd=ROOT,
                 env=self._environment | {ledger.ROLE_VARIABLE: self.role},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                preexec_fn=_prepare_child,  # noqa: PLW1509 - it takes no lock
+                preexec_fn=None if signals.IS_WINDOWS else _prepare_child,  # noqa: PLW1509 - it takes no lock
             )
 
     async def end(self, how, timeout_s):
         """Send a signal, and return the exit code, or None if the process still runs after the timeout."""
-        self.popen.send_signal(how)
+        signals.send(self.popen, how)
         await poll_for(lambda: not self.runs, timeout_s)
         return self.popen.returncode
 
@@ -111,6 +112,8 @@ class Deployment:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("FF_")}
         environment |= {"FF_TOKEN": token, "FF_RETENTION": f"{RETENTION_S}s"}
         environment |= {DATABASE_VARIABLE: database, SERVER_VARIABLE: front}
+        if signals.IS_WINDOWS:  # A worker that restarts for its store's seed would get another process id.
+            environment["PYTHONHASHSEED"] = "1"
 
         def add(role, *arguments, **variables):
             self.processes[role] = Process(role, [str(one) for one in arguments], environment | variables)

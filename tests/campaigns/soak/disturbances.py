@@ -9,7 +9,9 @@ import time
 from collections import Counter
 from contextlib import contextmanager
 
-from tests.campaigns.soak import ledger
+import psutil
+
+from tests.campaigns.soak import ledger, signals
 from tests.campaigns.soak.cases import STORES
 from tests.campaigns.soak.deployment import LEASE_S, poll_for
 
@@ -118,11 +120,11 @@ async def stop_worker(deployment, draw):
         return any(deployment.epochs[one.execution] > one.epoch for one in open_tries_of(deployment, worker))
 
     with holding(worker):
-        worker.popen.send_signal(signal.SIGSTOP)
+        psutil.Process(worker.popen.pid).suspend()
         since = time.monotonic()
         await asyncio.sleep(LEASE_S + draw.random())
         has_hit = await poll_for(is_superseded, 2 * LEASE_S)
-        worker.popen.send_signal(signal.SIGCONT)
+        psutil.Process(worker.popen.pid).resume()
         ledger.write("continued", stopped=since)
     return has_hit
 
@@ -183,7 +185,7 @@ async def restart_store(deployment, draw):
 
 async def drop_connections(deployment, relay):
     count = len(deployment.drops)
-    deployment.processes[relay].popen.send_signal(signal.SIGUSR1)
+    signals.send(deployment.processes[relay].popen, signals.DROP)
     drops = await poll_for(lambda: [one for one in deployment.drops[count:] if one.role == relay], AIM_S)
     return any(one.connections for one in drops)
 

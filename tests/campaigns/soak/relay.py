@@ -1,4 +1,4 @@
-"""A relay on loopback that delays all data by 1 ms in each direction, and drops its connections on SIGUSR1.
+"""A relay on loopback that delays all data by 1 ms in each direction, and drops its connections at a signal.
 
 Usage: ``python -m tests.campaigns.soak.relay PORT TARGET``, where the target is a port or
 the path of a Unix socket.
@@ -6,11 +6,11 @@ Before a drop it discards replies for a moment, so that requests take effect wit
 """
 
 import asyncio
-import signal
 import sys
 from contextlib import suppress
 
-from tests.campaigns.soak import ledger
+from flowfabric.util import platform
+from tests.campaigns.soak import ledger, signals
 
 HOST = "127.0.0.1"
 DELAY_S = 0.001
@@ -60,7 +60,7 @@ class Relay:
 
 async def main(port, target):
     relay = Relay(target)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, relay.begin_drop)
+    platform.add_signal_handler(asyncio.get_running_loop(), signals.DROP, relay.begin_drop)
     async with await asyncio.start_server(relay.serve, HOST, int(port)) as listener:
         ledger.write("ready")
         await listener.serve_forever()
