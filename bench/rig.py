@@ -100,6 +100,8 @@ class Rig:
         self.marks = Marks(self._marks_file)
         self.settings = ""
         """The system's description of its settings."""
+        self.orphans_s = 0.0
+        """The processor time of the pools of killed processes, which the kernel adds to no parent of ours."""
         others = descendants(os.getpid())
         self.url = stack.enter_context(store.start())
         self._servers = descendants(os.getpid()) - others
@@ -139,7 +141,7 @@ class Rig:
 
     def servers_s(self) -> float:
         """Return the processor time of the store's server and of FlowFabric's server so far."""
-        return sum(map(processor_s, self._servers.union(*map(descendants, self._servers))))
+        return _trees_s(self._servers)
 
     def _start_relay(self, kind: str) -> str:
         options = dict(parse_qsl(urlsplit(self.url).query))
@@ -157,8 +159,12 @@ class Rig:
             text=True,
         )
         self._children.append(self._stack.enter_context(child))
-        self._stack.callback(child.kill)
+        self._stack.callback(self._kill, child)
         return child
+
+    def _kill(self, child: subprocess.Popen[str]) -> None:
+        self.orphans_s += sum(map(processor_s, descendants(child.pid)))
+        child.kill()
 
 
 @contextlib.contextmanager
@@ -177,8 +183,12 @@ def order_all(processes: Iterable[Process], name: str, *arguments: Any) -> list[
 
 
 def processes_s(processes: Iterable[Process]) -> float:
-    """Return the processor time of processes so far."""
-    return sum(processor_s(process.pid) for process in processes)
+    """Return the processor time of processes and of their pools so far."""
+    return _trees_s({process.pid for process in processes})
+
+
+def _trees_s(pids: set[int]) -> float:
+    return sum(map(processor_s, pids.union(*map(descendants, pids))))
 
 
 def _read_line(child: subprocess.Popen[str]) -> str:

@@ -59,7 +59,8 @@ def compare(
             with open_rig(variant.module, store, variant.source) as rig:
                 rows[label].append(workload(rig, variant.size, seconds))
             settings[label] = rig.settings
-            foreign_cores = max(foreign_cores, (_foreign_s() - begun_foreign_s) / (time.monotonic() - begun))
+            foreign_s = _foreign_s() - begun_foreign_s - rig.orphans_s
+            foreign_cores = max(foreign_cores, foreign_s / (time.monotonic() - begun))
 
     medians = {
         label: {column: median(row[column] for row in found) for column in found[0]}

@@ -7,11 +7,12 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from bench import rounds
-from bench.rig import ROOT, InvalidRun, StoreSetup, open_rig
+from bench.rig import ROOT, InvalidRun, StoreSetup, open_rig, processes_s
 from bench.rounds import Variant, add_options, compare
 from bench.scene import descendants, fresh_sqlite, processor_s
 from bench.systems.marks import _RECORD, Mark, Marks
@@ -20,6 +21,7 @@ from bench.workflows import require_each_once
 SQLITE = StoreSetup("sqlite")
 
 
+@pytest.mark.posix("opening a temporary file twice")
 def test_a_mark_is_read_only_once_it_is_whole() -> None:
     record = _RECORD.pack(b"nap", 7, 1.5)
     with tempfile.NamedTemporaryFile(buffering=0) as file, Path(file.name).open("ab", buffering=0) as writer:
@@ -105,6 +107,35 @@ def test_the_relay_passes_data_and_the_end_of_a_connection_both_ways() -> None:
             assert replies.read() == b"+PONG\r\n+OK\r\n"
 
 
+@pytest.mark.posix("/proc")
 def test_the_processor_time_of_a_process_that_has_ended_is_none() -> None:
     assert processor_s(os.getpid()) > 0
     assert processor_s(2**30) == 0
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
+def test_the_processor_time_of_a_worker_includes_its_running_pool() -> None:
+    worker = SimpleNamespace(pid=os.getpid())
+    busy = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"
+    before = processes_s([worker])
+    with subprocess.Popen(
+        [sys.executable, "-c", busy], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as pool:
+        pool.stdout.readline()
+        spent = processes_s([worker]) - before
+        pool.communicate(b"\n")
+    assert spent > 0.25
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
+def test_the_pool_of_a_killed_process_is_not_taken_for_a_disturbance() -> None:
+    with open_rig("tasks.plain_flowfabric", SQLITE) as rig:
+        [worker] = rig.start_processes(1)
+        worker.order("prepare", "prefork")
+        worker.order("fill", 1)
+        worker.order("background", "work")
+        rig.wait_for("job", 1)
+        pool_s = sum(map(processor_s, descendants(worker.pid)))
+    assert rig.orphans_s >= pool_s > 0
