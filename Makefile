@@ -99,7 +99,7 @@ format: $(READY) ## format the code and repair what the linter can
 bench: $(READY) $(if $(findstring --peers,$(or $(ARGS),--peers)),.bench-venv/.ready) ## run the benchmarks; without ARGS, all of them and those of make peers
 	@$(PY) -m bench $(or $(ARGS),--peers)
 
-peers: $(READY) .bench-venv/.ready ## measure beside dramatiq, taskiq, pgqueuer, dbos and absurd
+peers: $(READY) .bench-venv/.ready ## measure beside celery, dramatiq, taskiq, pgqueuer, dbos and absurd
 	@$(PY) -m bench.peers $(ARGS)
 
 campaign: $(READY) ## run the long form of the generated tests in tests/campaigns/NAME; without NAME, list them

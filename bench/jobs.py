@@ -1,7 +1,7 @@
 """The workload of plain jobs.
 
-Two worker processes with 20 jobs in flight each drain a queue that was filled before. Then a third process
-submits and signals one at a time, while they are idle.
+Two worker processes drain a queue that was filled before. Then a third process submits and signals one at a
+time, while they are idle.
 """
 
 import time
@@ -15,11 +15,14 @@ LATENCY_S = 1.5
 SAMPLES_MIN = 5
 
 
-def plain_jobs(rig: Rig, count: int, seconds: float) -> Row:
-    """Drain so many jobs, of which the first tenth is a warm-up, then sample the latencies."""
+def plain_jobs(rig: Rig, count: int, seconds: float, pool: str | None = None) -> Row:
+    """Drain so many jobs, of which the first tenth is a warm-up, then sample the latencies.
+
+    The systems of ``bench.systems.tasks`` need a ``pool``.
+    """
     client, *workers = processes = rig.start_processes(3)
     for process in processes:
-        process.order("prepare")
+        process.order("prepare", *([pool] if pool else []))
     client.order("fill", count)
     order_all(workers, "background", "work")
 

@@ -1,6 +1,6 @@
 """``python -m bench.peers``: FlowFabric beside other systems, on the same kind of store and in the same run.
 
-The names of stores stand for plain jobs on that store.
+The names of stores stand for plain jobs on that store, and ``celery-POOL`` for Celery's tasks in that pool.
 """
 
 import argparse
@@ -23,22 +23,35 @@ class Comparison(NamedTuple):
     size: int
     peers: Mapping[str, float | None]
     """Each peer, with the goal for FlowFabric's speed divided by the peer's."""
+    package: str = "workflows."
+    """The prefix of each side's module in ``bench.systems``."""
+    own: str = "flowfabric"
+    """The module of FlowFabric's side."""
 
 
-POSTGRES = StoreSetup("postgres")
+POSTGRES, SQLITE, VALKEY = StoreSetup("postgres"), StoreSetup("sqlite"), StoreSetup("valkey")
 SLOW_DISK = StoreSetup("postgres", is_remote=True, flush_ms=10)
+THREADS, PREFORK = partial(plain_jobs, pool="threads"), partial(plain_jobs, pool="prefork")
 COMPARISONS = {
-    "valkey": Comparison(plain_jobs, StoreSetup("valkey"), 8_000, {"dramatiq": 1.8, "taskiq": None}),
-    "postgres": Comparison(plain_jobs, POSTGRES, 8_000, {"pgqueuer": 0.7, "dbos": None}),
-    "sqlite": Comparison(plain_jobs, StoreSetup("sqlite"), 8_000, {"dbos": None}),
-    "ten-steps": Comparison(workflows.ten_steps, POSTGRES, 64, {"dbos": 9}),
+    "valkey": Comparison(plain_jobs, VALKEY, 8_000, {"dramatiq": 1.8, "taskiq": None}, ""),
+    "valkey-sync": Comparison(plain_jobs, VALKEY, 8_000, {"dramatiq": None}, "", "sync_flowfabric"),
+    "postgres": Comparison(plain_jobs, POSTGRES, 8_000, {"pgqueuer": 0.7, "dbos": None}, ""),
+    "sqlite": Comparison(plain_jobs, SQLITE, 8_000, {"dbos": None}, ""),
+    "celery-threads": Comparison(THREADS, VALKEY, 8_000, {"celery": 1, "plain_flowfabric": None}, "tasks."),
+    "celery-prefork": Comparison(PREFORK, VALKEY, 8_000, {"celery": 1, "plain_flowfabric": None}, "tasks."),
+    "celery-threads-sqlite": Comparison(THREADS, SQLITE, 8_000, {"plain_flowfabric": None}, "tasks."),
+    "celery-prefork-sqlite": Comparison(PREFORK, SQLITE, 8_000, {"plain_flowfabric": None}, "tasks."),
+    "ten-steps": Comparison(workflows.ten_steps, POSTGRES, 64, {"dbos": 9, "dbos_async": None}),
     "ten-sync-steps": Comparison(
         partial(workflows.ten_steps, kind="ten_sync_steps"), POSTGRES, 64, {"dbos": None}
     ),
-    "signal-loop": Comparison(workflows.signal_loop, POSTGRES, 1_000, {"dbos": 1.2}),
-    "polling-loop": Comparison(workflows.polling_loop, POSTGRES, 1_000, {"dbos": 0.55}),
+    "signal-loop": Comparison(workflows.signal_loop, POSTGRES, 1_000, {"dbos": 1.2, "dbos_async": None}),
+    "polling-loop": Comparison(workflows.polling_loop, POSTGRES, 1_000, {"dbos": 0.55, "dbos_async": None}),
     "polling-stay": Comparison(
-        partial(workflows.polling_loop, kind="polling_stay"), POSTGRES, 1_000, {"dbos": 1.1}
+        partial(workflows.polling_loop, kind="polling_stay"),
+        POSTGRES,
+        1_000,
+        {"dbos": 1.1, "dbos_async": None},
     ),
     "slow-disk": Comparison(
         partial(workflows.naps, kind="nap_steps", slots=2), SLOW_DISK, 8, {"absurd": None}
@@ -62,12 +75,11 @@ def main() -> int:
 
 def measure(name: str, options: argparse.Namespace, *, is_alone: bool = False) -> list[Figure]:
     """Run one comparison, print its table, and return FlowFabric's speed relative to each other side."""
-    workload, store, size, peers = COMPARISONS[name]
+    workload, store, size, peers, package, module = COMPARISONS[name]
     size = options.count or size
-    package = "" if workload is plain_jobs else "workflows."
-    variants = {"flowfabric": Variant(f"{package}flowfabric", size)}
+    variants = {"flowfabric": Variant(package + module, size)}
     if options.baseline:
-        variants["baseline"] = Variant(f"{package}flowfabric", size, options.baseline)
+        variants["baseline"] = Variant(package + module, size, options.baseline)
     for peer in () if is_alone else peers:
         is_slow = workload is plain_jobs and peer == "dbos"
         variants[peer] = Variant(package + peer, size // 10 if is_slow else size)

@@ -4,7 +4,7 @@ import asyncio
 import os
 import time
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from dbos import DBOS, DBOSClient, run_dbos_database_migrations
 
@@ -44,6 +44,8 @@ def polling_loop(rounds: dict[str, int]) -> None:
 class System:
     """Workflows in threads, queue polled every 10 ms where it is measured."""
 
+    prefix: ClassVar[str] = ""
+
     def __init__(self, url: str) -> None:
         self.url = url.replace("@/", "@localhost/")  # it demands a host; the socket in the query wins
 
@@ -75,7 +77,7 @@ class System:
         async def enqueue(value: Any) -> str:
             async with submitters:
                 handle = await self.client.enqueue_async(
-                    {"workflow_name": SAME_AS.get(kind, kind), "queue_name": QUEUE, "app_version": VERSION},
+                    {"workflow_name": self._name(kind), "queue_name": QUEUE, "app_version": VERSION},
                     value,
                 )
             return str(handle.workflow_id)
@@ -84,9 +86,12 @@ class System:
 
     async def count(self, kind: str, state: str) -> int:
         found = await self.client.list_workflows_async(
-            name=SAME_AS.get(kind, kind), status=STATUSES[state], load_input=False, load_output=False
+            name=self._name(kind), status=STATUSES[state], load_input=False, load_output=False
         )
         return len(found)
+
+    def _name(self, kind: str) -> str:
+        return self.prefix + SAME_AS.get(kind, kind)
 
     async def send(self, run_id: str) -> float:
         def timed_send() -> float:

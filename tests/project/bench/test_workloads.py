@@ -11,19 +11,20 @@ from bench.scene import descendants
 pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
 
 COMPARISONS = peers.COMPARISONS | scale.COMPARISONS
-SAME_AS_VALKEY = ("postgres", "sqlite")
-SIZES = {"valkey": 20, "waiting-runs": 10}
+SAME_AS_VALKEY = ("postgres", "sqlite", "celery-threads-sqlite", "celery-prefork-sqlite")
+SIZES = {"valkey": 20, "valkey-sync": 20, "celery-threads": 20, "celery-prefork": 20, "waiting-runs": 10}
 
 
 @pytest.mark.parametrize("name", [name for name in COMPARISONS if name not in SAME_AS_VALKEY])
 def test_a_workload_does_its_work_and_leaves_no_process(name) -> None:
-    module = "flowfabric" if name == "valkey" else scale.MODULE
+    comparison = COMPARISONS[name]
+    module = comparison.package + comparison.own if name in peers.COMPARISONS else scale.MODULE
     store = StoreSetup("postgres" if name == "open-transaction" else "valkey")
     before = descendants(os.getpid())
     with open_rig(module, store) as rig:
-        row = COMPARISONS[name].workload(rig, SIZES.get(name, 1), 0.2)
+        row = comparison.workload(rig, SIZES.get(name, 1), 0.2)
         started = descendants(os.getpid()) - before
     assert started
     assert not started & descendants(os.getpid())
     assert row
-    assert row.keys() >= getattr(COMPARISONS[name], "ceilings", {}).keys() - {"conflicts %"}
+    assert row.keys() >= getattr(comparison, "ceilings", {}).keys() - {"conflicts %"}

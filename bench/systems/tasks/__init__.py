@@ -1,0 +1,9 @@
+"""Plain jobs in a pool of threads or processes, as Celery runs them.
+
+A ``System`` here is one of plain jobs whose ``prepare(pool)`` takes a key of ``POOL_SIZES``.
+"""
+
+from bench.systems import HANDLERS
+
+POOL_SIZES = {"threads": HANDLERS, "prefork": 4}
+"""The number of jobs that each worker of every system runs at once, by Celery's name for the pool."""

@@ -1,0 +1,27 @@
+import sys
+
+from bench.systems.tasks import POOL_SIZES
+from bench.systems.tasks.app import app, job
+from flowfabric import FlowFabric
+from flowfabric.integrations.celery import attach
+
+ff = FlowFabric(sys.argv[-2])  # Pool processes repeat the import, with the same arguments.
+attach(app, ff)
+
+
+class System:
+    """Celery's task through attach; keeps input and history."""
+
+    def __init__(self, url):
+        pass
+
+    async def prepare(self, pool):
+        app.conf.update(worker_pool=pool, worker_concurrency=POOL_SIZES[pool])
+        await ff.start()
+
+    async def submit(self, payloads):
+        for payload in payloads:
+            job.delay(payload)
+
+    async def work(self):
+        await ff.worker().run()

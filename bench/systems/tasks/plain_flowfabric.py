@@ -1,0 +1,21 @@
+from bench.systems import handle
+from bench.systems.tasks import POOL_SIZES
+from flowfabric import FlowFabric
+
+
+class System:
+    """A def handler without Celery; keeps input, result and history."""
+
+    def __init__(self, url):
+        self.ff = FlowFabric(url)
+
+    async def prepare(self, pool):
+        self.size = POOL_SIZES[pool]
+        self.job = self.ff.handler(process=pool == "prefork")(handle)
+        await self.ff.start()
+
+    async def submit(self, payloads):
+        await self.ff.submit_many(self.job, payloads)
+
+    async def work(self):
+        await self.ff.worker(concurrency=self.size, processes=self.size).run()
