@@ -38,6 +38,7 @@ not_in_nav: /repository/
 nav:
   - Getting started:
       - Overview: index.md
+      - essentials.md
       - tutorial.md
       - how-it-works.md
       - contract.md

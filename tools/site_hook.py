@@ -1,4 +1,4 @@
-"""A MkDocs hook that adds linked files from outside ``docs/`` to the site.
+"""A MkDocs hook that adds linked files from outside ``docs/`` to the site, and the manual as plain text.
 
 Links in the manual are relative paths that work in the repository. Each target outside ``docs/`` becomes a
 page below ``repository/``, and the links are rewritten to match. A missing target stays a broken link, which
@@ -7,6 +7,7 @@ fails the build.
 
 import posixpath
 import re
+import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -40,6 +41,26 @@ def on_page_markdown(markdown, page, **_):
     markdown = LINK.sub(rewrite, COMMENT.sub("", markdown))
     # GitHub needs `\|` in a table even inside code, where Python-Markdown would show the backslash.
     return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), markdown)
+
+
+def on_post_build(config):
+    """Write each page as Markdown, ``llms.txt`` with links to them, and ``llms-full.txt`` with their text."""
+    sys.path.insert(0, str(ROOT / "src"))  # The site's environment does not install the package.
+    from flowfabric.util.manual import manual_pages
+
+    site, pages = Path(config["site_dir"]), list(manual_pages().values())
+    first, *others = pages
+    links = "".join(
+        f"\n## {heading}\n\n"
+        + "".join(f"- [{page.title}]({page.name}.md)\n" for page in others if ("/" in page.name) == is_nested)
+        for heading, is_nested in (("Guides", False), ("Reference", True))
+    )
+    texts = "".join(f"\n<!-- {page.name}.md -->\n\n{page.text()}\n" for page in others)
+    files = {f"{page.name}.md": page.source() for page in pages}
+    files |= {"llms.txt": f"{first.text()}\n{links}", "llms-full.txt": f"{first.text()}\n{texts}"}
+    for name, text in files.items():
+        (site / name).parent.mkdir(exist_ok=True)
+        (site / name).write_text(text, encoding="utf-8")
 
 
 def linked_outside(pages):

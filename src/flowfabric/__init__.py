@@ -3,6 +3,9 @@
 Long-running, interruptible work that survives crashes, waits for people, streams its output, and never
 repeats a recorded step by accident.
 
+The manual is installed with this package: ``flowfabric docs essentials`` prints what most programs need,
+``flowfabric docs`` lists all pages, and ``flowfabric docs --search TEXT`` finds passages.
+
 The names in this package are imported on first use, so that the command line starts quickly.
 """
 

@@ -87,6 +87,7 @@ READERS = {
 WITHOUT_ENGINE = {
     "init": "starter.py",
     "completion": "bash",
+    "docs": "",
     "new-token": "ana --role read",
     "schedule next": "@daily",
     "backup": "copy.db",

@@ -16,7 +16,7 @@ from flowfabric.testing import simulate
 from tests.cli.commands import PARSERS, words_of
 from tests.server.threaded import served_from_a_thread
 
-WITHOUT_STORE = {"init", "completion", "new-token", "schedule next"}
+WITHOUT_STORE = {"init", "completion", "docs", "new-token", "schedule next"}
 LISTENING = {"dev": [pytest.mark.server]}
 SECRET = "ab" * 32
 APP = """

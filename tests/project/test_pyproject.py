@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from flowfabric.util.manual import manual_pages
 from tests.project import lower_bounds
 from tests.project.tree import ROOT
 
@@ -80,7 +81,22 @@ def test_the_wheel_carries_types_licence_and_command(tmp_path: Path) -> None:
     scripts = [path.name.partition(".")[0] for path in vendor.glob("*.js")]
     assert scripts
     assert {f"licenses/{vendor.relative_to(ROOT)}/{script}.LICENSE" for script in scripts} <= names
-    assert not {name for name in names if name.startswith(("tests/", "src/", "bench/"))}
+    assert not {name for name in names if name.startswith(("tests/", "src/", "bench/", "docs/"))}
+
+
+@pytest.mark.subprocess
+@pytest.mark.slow
+def test_the_wheel_prints_its_manual_which_adds_less_than_a_megabyte(tmp_path: Path) -> None:
+    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
+    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as archive:
+        archive.extractall(tmp_path)
+        pages = [file for file in archive.infolist() if file.filename.startswith("flowfabric/manual/")]
+    assert {page.filename for page in pages} == {f"flowfabric/manual/{name}.md" for name in manual_pages()}
+    assert sum(page.compress_size for page in pages) < 1_000_000
+    (tmp_path / "flowfabric/manual/retries.md").write_text("# From the wheel\n")
+    command = [sys.executable, "-m", "flowfabric", "docs", "retries"]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True) == "# From the wheel\n"
 
 
 def test_the_check_of_lower_bounds_pins_every_dependency_of_users() -> None:

@@ -8,6 +8,7 @@ from typing import Final
 
 COMMON_TASKS: Final = """\
 common tasks:
+  learn to write handlers     flowfabric docs essentials
   find a customer's runs      flowfabric list --tag customer=acme
   see one run                 flowfabric show --key order-4711
   find who did what           flowfabric log
@@ -17,7 +18,7 @@ common tasks:
   get an alert for a failure  flowfabric kinds --help"""
 
 COMMAND_GROUPS: Final = {
-    "develop": "init dev check debug openapi completion",
+    "develop": "init dev docs check debug openapi completion",
     "start work": "worker submit flow schedule",
     "inspect a run": "show explain steps logs tail note",
     "search and report": "list kinds cost export events log",

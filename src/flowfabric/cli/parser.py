@@ -147,6 +147,10 @@ def _running_verbs(verbs: Any) -> None:
     verb = _verb(verbs, "init", "create a starter app", "dev:init", writes=False)
     verb.add("[FILE]", "the Python file to create", default="app.py", shown="app.py")
 
+    verb = _verb(verbs, "docs", "list, print or search the manual's pages", "docs:docs", writes=False)
+    verb.add("[PAGE]", "a page or its section, such as retries or reference/api#api-task", shown="list them")
+    verb.add("--search TEXT", "print the passages that have all of these words, ignoring case")
+
     summary = "print a script that completes commands and options in a shell"
     verb = _verb(verbs, "completion", summary, "completion:print_script", writes=False)
     # It reads this parser, which the modules in `verbs` may not import.

@@ -1,5 +1,6 @@
 """The site's navigation has every page, and links to files outside `docs/` work on the site."""
 
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -51,3 +52,19 @@ def test_docs_holds_only_pages_and_pictures():
         path for path in (ROOT / "docs").rglob("*") if path.is_file() and "__pycache__" not in path.parts
     ]
     assert [path.name for path in files if path.suffix not in (".md", ".png", ".svg")] == []
+
+
+@pytest.mark.slow
+def test_the_plain_text_files_begin_with_the_essentials_and_cover_every_page(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.path", [*sys.path])
+    site_hook.on_post_build({"site_dir": tmp_path})
+    index, whole = ((tmp_path / name).read_text(encoding="utf-8") for name in ("llms.txt", "llms-full.txt"))
+    essentials = (ROOT / "docs/essentials.md").read_text(encoding="utf-8")
+    assert index.startswith(essentials)
+    assert whole.startswith(essentials)
+    for path in {path.removeprefix("docs/") for path in DOCS if "contributing" not in path} - {
+        "essentials.md"
+    }:
+        assert f"]({path})" in index
+        assert f"<!-- {path} -->" in whole
+        assert (tmp_path / path).is_file()

@@ -101,6 +101,8 @@ def test_the_curl_of_the_page_on_signals_delivers_its_signal(shell):
         assert shown.strip() in shell.type(curl)[0]
 
 
-@pytest.mark.parametrize("page", ["index.md", "server.md", "other-languages.md", "debugging.md"])
+@pytest.mark.parametrize(
+    "page", ["index.md", "essentials.md", "server.md", "other-languages.md", "debugging.md"]
+)
 def test_the_commands_of_a_page_print_the_output_that_it_shows(page, shell):
     shell.follow(blocks(ROOT / "docs" / page, "console", "python"))

@@ -1,0 +1,81 @@
+"""The command that lists, prints and searches the manual."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.cli.exits import UsageError
+from flowfabric.cli.output import print_each, print_note, print_result
+from flowfabric.util.manual import FIRST_PAGE, manual_pages
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Iterable
+
+    from flowfabric.util.manual import Page
+
+PASSAGES_MAX: Final = 30
+"""A search of the whole manual prints this many passages, and names the pages of the others; JSON has all."""
+
+
+def docs(arguments: Namespace) -> int:
+    """Run ``flowfabric docs``."""
+    if not (pages := manual_pages()):
+        raise UsageError("this installation lacks the manual. Install FlowFabric from a wheel or from git.")
+    if arguments.page is None:
+        if arguments.search is not None:
+            return _search(arguments, pages.values(), limit=None if arguments.json else PASSAGES_MAX)
+        rows = [{"page": name, "title": page.title} for name, page in pages.items()]
+        width = max(map(len, pages))
+        note = f"start with `flowfabric docs {FIRST_PAGE}`; `flowfabric docs index` groups the guides by task"
+        return print_each(
+            arguments, rows, *(f"{row['page']:<{width}}  {row['title']}" for row in rows), note=note
+        )
+
+    # Links and messages write a page's name as a path.
+    path, _, anchor = arguments.page.replace("\\", "/").lower().partition("#")
+    name = path.removeprefix("docs/").removesuffix(".md")
+    subject = name.removeprefix("reference/")
+    candidates = [pages[one] for one in (name, f"reference/{subject}", subject) if one in pages]
+    if not candidates:
+        if name.startswith(("../", "contributing/")):
+            raise UsageError(f"{arguments.page!r} is in FlowFabric's repository, and is not installed.")
+        similar = "".join(f" Did you mean {one}?" for one in get_close_matches(name, pages, n=1))
+        raise UsageError(
+            f"there is no page {arguments.page!r}.{similar} "
+            "`flowfabric docs` lists the pages, and --search finds a text in them."
+        )
+    if arguments.search is not None:
+        print_note(f"searching only the page {candidates[0].name}")
+        return _search(arguments, candidates[:1], limit=None)
+    for page in candidates:
+        if text := page.text(anchor):
+            outcome = {"page": page.name, "title": page.title, "text": text}
+            return print_result(arguments, outcome, *text.split("\n"))
+    raise UsageError(f"{name} has no section {anchor!r}. Leave it out to print the whole page.")
+
+
+def _search(arguments: Namespace, pages: Iterable[Page], *, limit: int | None) -> int:
+    """Print the passages that have every word, first those whose heading or text has them as a phrase."""
+    words = arguments.search.casefold().split()
+    phrase, found = " ".join(words), []
+    for page in pages:
+        for section in page.sections():
+            heading = section.title.casefold()
+            for number, passage in enumerate(section.passages()):
+                text = re.sub(r"(?<=\])\([^)\s]*\)", "", passage).casefold()
+                # A heading alone finds the first passage of its section.
+                is_found = number == 0 or any(word in text for word in words)
+                if is_found and all(word in text or word in heading for word in words):
+                    rank = 0 if number == 0 and phrase in heading else 1 if phrase in text else 2
+                    found.append((rank, {"page": page.name, "section": section.anchors[0], "text": passage}))
+    rows = [row for _, row in sorted(found, key=lambda pair: pair[0])]
+    shown = rows[:limit]
+    note = "" if rows else f"no passage has all the words of {arguments.search!r}"
+    if others := rows[len(shown) :]:
+        names = ", ".join(dict.fromkeys(row["page"] for row in others))
+        note = f"{len(others)} more in {names}; add a word, or name a page before --search"
+    lines = "\n\n".join(f"{row['page']}#{row['section']}:\n{row['text']}" for row in shown)
+    return print_each(arguments, shown, *lines.splitlines(), note=note)

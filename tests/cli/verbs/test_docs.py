@@ -1,0 +1,111 @@
+"""`flowfabric docs` lists, prints and searches the manual."""
+
+import json
+import re
+
+import pytest
+
+from flowfabric.cli import main
+from flowfabric.cli.verbs.docs import PASSAGES_MAX
+from flowfabric.util import manual
+
+
+@pytest.fixture
+def docs(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def run(*arguments, code=0):
+        assert main(["docs", *arguments]) == code
+        return capsys.readouterr()
+
+    return run
+
+
+def test_the_list_begins_with_the_essentials_and_no_store_is_opened(docs, tmp_path):
+    lines = docs().out.splitlines()
+    assert lines[0].split() == ["essentials", "Essentials"]
+    assert {"retries", "reference/retries", "reference/api"} <= {line.split()[0] for line in lines}
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("name", ["retries", "Retries", "retries.md", "docs/retries.md"])
+def test_a_page_is_printed_without_its_hidden_code(docs, name):
+    text = docs(name).out
+    assert text.startswith("# Retries\n")
+    assert "```python" in text
+    assert "<!--" not in text
+
+
+def test_a_reference_without_a_guide_needs_no_folder_and_a_section_has_its_subsections(docs):
+    text = docs("api#api-task").out
+    assert text.startswith("### Task\n")
+    assert "\n#### Task.sleep\n" in text
+    assert "\n### " not in text
+
+
+def test_a_guide_and_its_reference_stand_in_for_each_other(docs):
+    assert docs("reference/lanes").out.startswith("# Lanes")
+    assert docs("deployment#stored-periods").out.startswith("### Stored periods")
+
+
+def test_all_sections_with_one_anchor_are_printed(docs):
+    assert docs("api#api-once").out.count("### once\n") == 2
+
+
+@pytest.mark.slow
+def test_the_target_of_every_link_between_pages_can_be_printed():
+    pages = manual.manual_pages()
+    anchors = {
+        name: {"", *(anchor for section in page.sections() for anchor in section.anchors)}
+        for name, page in pages.items()
+    }
+    links = [link for page in pages.values() for link in re.findall(r"\]\((\S+?)\.md#?(\S*?)\)", page.text())]
+    inside = [(name, anchor) for name, anchor in links if not name.startswith(("../", "contributing/"))]
+    assert len(inside) > 500
+    assert [(name, anchor) for name, anchor in inside if anchor not in anchors[name]] == []
+
+
+@pytest.mark.slow
+def test_a_search_prints_passages_with_every_word_under_an_address_that_can_be_printed(docs):
+    rows = list(map(json.loads, docs("--search", "UNDO shielded", "--json").out.splitlines()))
+    assert "reference/steps" in {row["page"] for row in rows}
+    for row in rows[:3]:
+        assert row["text"] in docs(f"{row['page']}#{row['section']}").out
+
+
+def test_a_search_finds_one_row_item_or_paragraph_and_ignores_the_targets_of_links(
+    docs, tmp_path, monkeypatch
+):
+    page = "# A\n\nOne\n`fox`.\n\n- hen\n- fox\n  runs\n\n| fox |\n| hen |\n\n[hen](fox.md)\n"
+    (tmp_path / "essentials.md").write_text(f"{page}\n## Fox\n\nx\n\ny\n")
+    monkeypatch.setattr(manual, "_FOLDERS", [tmp_path])
+    found = [json.loads(line)["text"] for line in docs("--search", "fox", "--json").out.splitlines()]
+    assert found == ["x", "One\n`fox`.", "- fox\n  runs", "| fox |"]
+    assert "no passage" in docs("--search", "fox (.*").err
+
+
+@pytest.mark.slow
+def test_a_search_names_the_pages_that_it_leaves_out_and_is_whole_within_a_page(docs):
+    printed = docs("--search", "step")
+    assert len(re.findall(r"(?m)^\S+#\S+:$", printed.out)) == PASSAGES_MAX
+    assert "reference/api" in printed.err
+    assert docs("api", "--search", "step").out.count("\nreference/api#") > PASSAGES_MAX
+    assert len(docs("--search", "step", "--json").out.splitlines()) > PASSAGES_MAX
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (["retrys"], "Did you mean retries?"),
+        (["retries#nothing"], "has no section"),
+        (["../README.md"], "is not installed"),
+        (["--search", " "], "is empty"),
+    ],
+)
+def test_a_mistake_gets_advice(docs, arguments, advice):
+    assert advice in docs(*arguments, code=2).err
+
+
+def test_an_installation_without_the_manual_says_so(docs, monkeypatch):
+    monkeypatch.setattr(manual, "_FOLDERS", [])
+    assert "lacks the manual" in docs(code=2).err
