@@ -149,7 +149,8 @@ nav:
           - reference/backup.md
           - reference/security.md
           - reference/upgrading.md
-          - reference/coming-from.md
+          - reference/older-stores.md
+      - reference/coming-from.md
       - reference/modules.md
       - reference/api.md
       - reference/low-level-api.md

@@ -1,4 +1,4 @@
-"""The manual is short, has one vocabulary, and speaks of the past on one page."""
+"""The manual is short, has one vocabulary, and speaks of the past only where it explains upgrades."""
 
 import re
 
@@ -54,7 +54,7 @@ def test_a_page_of_rules_has_an_example_before_its_first_section(page):
 def test_only_the_pages_on_upgrades_speak_of_earlier_releases():
     pages = [ROOT / "README.md", *GUIDES, *WRITTEN]
     found = {page.name for page in pages if EARLIER_RELEASES.search(visible(page))}
-    assert found == {"compatibility.md", "upgrading.md"}
+    assert found == {"compatibility.md", "older-stores.md", "upgrading.md"}
 
 
 def test_the_promise_of_compatibility_is_short():
