@@ -33,10 +33,14 @@ def test_the_contract_is_short():
 
 
 def test_the_readmes_ratios_are_those_of_the_benchmarks_page():
-    rows = re.findall(r"(?m)^\|[^|]+\| (\w+) \| (\d[\d.]*)", visible(ROOT / "README.md"))
-    assert {peer for peer, _ in rows} == {"DBOS", "dramatiq", "pgqueuer"}
-    for peer, ratio in rows:
-        assert re.search(rf"{peer}.*\| {re.escape(ratio)} \|", visible(REFERENCE / "benchmarks.md"))
+    table = "".join(re.findall(r"(?m)^\|.*", visible(ROOT / "README.md")))
+    ratios = re.findall(r"(\w+) (\d+\.\d+)", table)
+    assert {peer for peer, _ in ratios} == {"Celery", "DBOS", "dramatiq", "pgqueuer", "taskiq"}
+    for peer, ratio in ratios:
+        pattern = rf"{peer}.*\| {re.escape(ratio)} \||{re.escape(ratio)} against {peer}"
+        assert re.search(pattern, visible(REFERENCE / "benchmarks.md")), (peer, ratio)
+    slower = re.findall(r"\d+\.\d+", "".join(re.findall(r"\*\*.*?\*\*", table)))
+    assert slower == [ratio for _, ratio in ratios if float(ratio) < 1]
 
 
 def test_the_changelog_is_short_and_links_to_the_upgrade_page():
