@@ -47,6 +47,7 @@ nav:
   - Writing handlers:
       - handlers.md
       - values.md
+      - codecs.md
       - retries.md
       - rollback.md
       - following.md
@@ -62,7 +63,6 @@ nav:
       - signals.md
       - approvals.md
       - schedules.md
-      - codecs.md
       - recipes.md
   - Limits and cost:
       - limits.md
@@ -106,17 +106,18 @@ nav:
       - repository/examples/large_files/README.md
       - repository/examples/deployment/README.md
   - Reference:
-      - By subject:
+      - Writing handlers:
           - reference/handlers.md
           - reference/steps.md
           - reference/values.md
+          - reference/codecs.md
           - reference/retries.md
           - reference/following.md
           - reference/dependencies.md
           - reference/processes.md
           - reference/testing.md
           - reference/versions.md
-          - reference/debugging.md
+      - Coordinating work:
           - reference/branches.md
           - reference/children.md
           - reference/flows.md
@@ -124,21 +125,21 @@ nav:
           - reference/signals.md
           - reference/approvals.md
           - reference/schedules.md
-          - reference/codecs.md
+      - Limits and cost:
           - reference/limits.md
           - reference/quotas.md
-          - reference/lanes.md
           - reference/overrides.md
+      - Integrations:
           - reference/django.md
           - reference/celery.md
           - reference/model-sdks.md
           - reference/pydantic-ai.md
-          - reference/mcp.md
           - reference/transactions.md
           - reference/database-steps.md
           - reference/declarations.md
           - reference/server.md
           - reference/other-languages.md
+      - Operating:
           - reference/stores.md
           - reference/deployment.md
           - reference/monitoring.md
@@ -146,6 +147,7 @@ nav:
           - reference/inspecting.md
           - reference/failures.md
           - reference/deleting.md
+          - reference/debugging.md
           - reference/backup.md
           - reference/security.md
           - reference/upgrading.md
@@ -173,11 +175,15 @@ nav:
       - repository/tests/README.md
       - contributing/manual.md
       - contributing/measuring.md
-      - contributing/design.md
-      - contributing/combinations.md
-      - contributing/store-design.md
+      - Design notes:
+          - Overview: contributing/design.md
+          - contributing/design/core.md
+          - contributing/design/task.md
+          - contributing/design/engine.md
+          - contributing/design/worker.md
+          - contributing/design/client.md
+          - contributing/design/integrations.md
+          - contributing/design/server.md
+          - contributing/store-design.md
       - contributing/invariants.md
-      - contributing/handler-details.md
-      - contributing/coordination-details.md
-      - contributing/operation-details.md
       - repository/RELEASING.md

@@ -1,6 +1,7 @@
 """The manual is short, has one vocabulary, and speaks of the past only where it explains upgrades."""
 
 import re
+from collections import Counter
 
 import pytest
 
@@ -12,6 +13,7 @@ from tools.build import REFERENCE
 CHANGELOG_WORDS_MAX = 400
 README_WORDS_MAX = 900
 CONTRACT_WORDS_MAX = 450
+ESSENTIALS_WORDS_MAX = 900
 
 WRITTEN = [page for page in sorted(REFERENCE.glob("*.md")) if page.name not in GENERATED]
 COMPARISONS = {"coming-from.md", "contracts.md"}
@@ -25,6 +27,15 @@ EARLIER_RELEASES = re.compile(
 
 def test_the_readme_is_short():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= README_WORDS_MAX
+
+
+def test_the_essentials_are_short():
+    assert len((ROOT / "docs/essentials.md").read_text(encoding="utf-8").split()) <= ESSENTIALS_WORDS_MAX
+
+
+def test_no_two_pages_have_the_same_title():
+    titles = Counter(re.search("(?m)^# .*", visible(page))[0] for page in (ROOT / "docs").rglob("*.md"))
+    assert [title for title, count in titles.items() if count > 1] == []
 
 
 def test_the_contract_is_short():

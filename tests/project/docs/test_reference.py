@@ -202,7 +202,7 @@ def test_every_source_path_that_a_page_names_exists() -> None:
         for page in (
             ROOT / "CONTRIBUTING.md",
             ROOT / "tests" / "README.md",
-            *(ROOT / "docs" / "contributing").glob("*.md"),
+            *(ROOT / "docs" / "contributing").rglob("*.md"),
         )
         for path in re.findall(r"`((?:\w+/)+(?:\w+\.(?:py|lua))?)`", prose(page))
         if not path.startswith("build/")
