@@ -72,7 +72,8 @@ def failing_chain():
 
 def failing_chord():
     result = chord([p.bug.si(), add.si(1, 1)], total.s().on_error(p.errback.s())).delay()
-    return after(result, "errback ChordError")
+    # Celery calls a chord's errbacks before it stores the failure.
+    return stored_error(after(result, "errback ChordError")), outcome(result)
 
 
 def revoke_waiting():
