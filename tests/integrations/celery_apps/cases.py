@@ -48,6 +48,11 @@ def after_revocation(result):
     return result
 
 
+def await_broadcasts():
+    """Celery's worker answers a ping after all earlier broadcasts. Ours has nothing to wait for."""
+    assert IS_OURS or p.app.control.ping(limit=1, timeout=60)
+
+
 def backoff():
     result = p.backs_off.delay()
     ended = outcome(result)
@@ -61,8 +66,8 @@ def delayed(**options):
 
 
 def rate():
-    times = sorted(group(p.paced.s() for _ in range(4))().get(timeout=60))
-    return times[-1] - times[0] > 1.2
+    began = time.time()  # The first task may start late, and then the others follow it closely.
+    return max(group(p.paced.s() for _ in range(4))().get(timeout=60)) - began > 1.2
 
 
 def failing_chain():
@@ -85,7 +90,7 @@ def revoke_waiting():
 def revoke_before_sending():
     signature = add.s(1, 1)
     signature.freeze().revoke()
-    time.sleep(0 if IS_OURS else 1)  # Celery's broadcast takes its time.
+    await_broadcasts()
     return after_revocation(signature.delay())
 
 
@@ -93,6 +98,7 @@ def revoke_running(task, *args):
     gate = str(uuid.uuid4())
     result = after(task.delay(*args, gate), "start")
     result.revoke()
+    await_broadcasts()
     time.sleep(1.2)  # in which ours would notice a termination
     (p.FOLDER / gate).touch()
     return result
@@ -103,7 +109,7 @@ def revoke_later_message():
     result = chain(p.gated.si("chain"), last).delay()
     after(result.parent, "start")
     result.app.control.revoke(result.id)
-    time.sleep(0 if IS_OURS else 1)
+    await_broadcasts()
     (p.FOLDER / "chain").touch()
     return after_revocation(result)
 
@@ -112,6 +118,12 @@ def terminate():
     result = after(p.gated.delay("never"), "start")
     result.revoke(terminate=True)
     return after_revocation(result)
+
+
+def limit_after_new_process():
+    """A process that replaces a crashed one takes longer to start than the limit allows."""
+    (p.FOLDER / "slow start").touch()
+    return group(p.slow.s(0.3).set(time_limit=2.5) for _ in range(2))()
 
 
 def stamped():
@@ -199,9 +211,9 @@ CASES = {
     "process": p.process.delay,
 }
 OF_PROCESSES = {
-    "soft limit": lambda: p.slow.apply_async((30,), {"catches": True}, soft_time_limit=0.3),
-    "uncaught soft limit": lambda: p.slow.apply_async((30,), soft_time_limit=0.3),
-    "hard limit": lambda: after(p.slow.apply_async((30,), time_limit=1), "Request.on_timeout soft=False 1"),
+    "soft limit": lambda: p.slow.apply_async((30,), {"catches": True}, soft_time_limit=2),
+    "uncaught soft limit": lambda: p.slow.apply_async((30,), soft_time_limit=2),
+    "hard limit": lambda: after(p.slow.apply_async((30,), time_limit=2), "Request.on_timeout soft=False 2"),
     "terminate": terminate,
     "crash": lambda: after(
         p.dies.apply_async(("crash",), link_error=p.errback.s()), "errback WorkerLostError"
@@ -212,7 +224,7 @@ OF_PROCESSES = {
     "crash in a chord": lambda: stored_error(
         chord([add.s(1, 1), p.dies.s("crash").set(countdown=1)])(total.s())
     ),
-    "limit after a new process": lambda: group(p.slow.s(0).set(time_limit=0.5) for _ in range(2))(),
+    "limit after a new process": limit_after_new_process,
 }
 if VERSION[:2] < (5, 7):
     del OF_PROCESSES["exit"]  # Celery's own worker never reports it.

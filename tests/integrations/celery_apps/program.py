@@ -22,6 +22,7 @@ app.conf.update(
     worker_pool=os.environ["SIDE_POOL"],
     worker_concurrency=2,
     worker_prefetch_multiplier=1,
+    worker_proc_alive_timeout=60,
     task_queues={"celery": {}, "mail": {"exchange": "post", "routing_key": "letter"}},
     task_routes={"program.routed": {"queue": "mail"}},
     broker_connection_retry_on_startup=True,
@@ -119,6 +120,12 @@ for _name in ("celeryd_init", "worker_init", "celeryd_after_setup", "worker_proc
     getattr(signals, _name).connect(record_worker_signal)
 for _name in ("after_setup_logger", "worker_shutting_down", "worker_process_shutdown", "worker_shutdown"):
     getattr(signals, _name).connect(record_worker_signal)
+
+
+@signals.worker_process_init.connect
+def start_slowly(**_):
+    if (FOLDER / "slow start").exists():
+        time.sleep(3)
 
 
 class Watched(Request):

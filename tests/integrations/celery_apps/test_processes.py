@@ -52,9 +52,9 @@ def printed(folder, options, body, store="sqlite:///work.db"):
 def test_a_time_limit_gets_a_process_in_a_worker_with_threads(tmp_path):
     body = """
     with ff.worker():
-        limits = {"soft_time_limit": 0.2}, {"time_limit": 0.2}
+        limits = {"soft_time_limit": 1.5}, {"time_limit": 0.2}
         ends = [get(pids.apply_async(((), 60), **limit)) for limit in limits]
-        places = [get(pids.apply_async(time_limit=limit)) == [os.getpid()] for limit in (None, 0.5)]
+        places = [pids.apply_async(time_limit=limit).get(timeout=60) == [os.getpid()] for limit in (None, 60)]
     print(json.dumps([ends, places]))"""
     assert printed(tmp_path, "process=False", body) == [
         ["SoftTimeLimitExceeded", "TimeLimitExceeded"],
