@@ -322,6 +322,25 @@ def test_without_a_drain_timeout_a_stopping_worker_waits_for_its_task(app, ff, d
     assert (result.state, runs_of(ff, result)[0].state()) == ("SUCCESS", "completed")
 
 
+@pytest.mark.realtime
+def test_a_worker_waits_for_the_receivers_of_worker_shutting_down(app, ff, did, monkeypatch):
+    monkeypatch.setattr(service, "WATCH_S", 0.01)
+    attach(app, ff)
+    gate = threading.Event()
+
+    @signals.worker_shutting_down.connect
+    def outlast_the_task(**_):
+        gate.set()
+        time.sleep(0.5)
+        did.append("shutting down")
+
+    signals.worker_shutdown.connect(lambda **_: did.append("shut down"), weak=False)
+    app.define(name="job")(lambda: did.append("start") or gate.wait(60)).delay()
+    with ff.worker():
+        block_until(lambda: did)
+    assert did == ["start", "shutting down", "shut down"]
+
+
 def test_all_tasks_share_the_pools_size_and_other_handlers_go_on(app, ff, did):
     attach(app, ff)
     gate = threading.Event()

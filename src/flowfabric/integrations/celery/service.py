@@ -7,6 +7,7 @@ import logging
 import math
 from contextlib import suppress
 from fractions import Fraction
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import signals
@@ -55,7 +56,7 @@ class Service:
         self._runs = Runs(Pool(attachment, size, in_processes=in_processes, max_runs=max_runs))
         self._waits_without_limit = "drain_timeout_s" not in options
         self._watching: asyncio.Task[None] | None = None
-        self._has_announced_shutdown = False
+        self._announcing: asyncio.Task[Any] | None = None
         self._quotas: dict[str, float] = {}
         if "concurrency" not in options:
             options["concurrency"] = DEFAULT_CONCURRENCY + size
@@ -134,8 +135,8 @@ class Service:
             watches.create_task(self._watch_tasks())
             while True:
                 await asyncio.sleep(WATCH_S)
-                if deadline.drained_at < math.inf and not self._has_announced_shutdown:
-                    watches.create_task(self._announce_shutdown())
+                if deadline.drained_at < math.inf:
+                    _ = self._announce_shutdown()  # `stop` waits for it.
                 if self._waits_without_limit and self._runs.running:
                     deadline.postpone()
 
@@ -145,12 +146,10 @@ class Service:
             with suppress(errors.FlowFabricError):  # The worker reports outages.
                 await self._runs.stop_unwanted()
 
-    async def _announce_shutdown(self) -> None:
-        if not self._has_announced_shutdown:
-            self._has_announced_shutdown = True
-            hostname = self._attachment.worker.hostname
-            await self._runs.pool.chore(
-                lambda: signals.worker_shutting_down.send(
-                    sender=hostname, sig="SIGTERM", how="Warm", exitcode=0
-                )
-            )
+    def _announce_shutdown(self) -> asyncio.Task[Any]:
+        """Send ``worker_shutting_down`` once, and return the task that ends when its receivers have."""
+        if self._announcing is None:
+            details = {"sig": "SIGTERM", "how": "Warm", "exitcode": 0}
+            send = partial(signals.worker_shutting_down.send, self._attachment.worker.hostname, **details)
+            self._announcing = asyncio.create_task(self._runs.pool.chore(send), name="flowfabric celery")
+        return self._announcing
