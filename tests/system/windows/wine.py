@@ -1,5 +1,6 @@
 """Windows CPython under Wine, in ``.windows``. It needs ``wine``, ``micromamba``, ``uv`` and ``ld``."""
 
+import ctypes
 import hashlib
 import os
 import shutil
@@ -19,6 +20,7 @@ ENCODING = "cp1252"
 """Of the output that goes to a pipe."""
 KEPT_VARIABLES = ("HOME", "PATH", "TERM", "USER")
 """Others, such as ``SSL_CERT_FILE``, name files that do not exist there."""
+ADDR_NO_RANDOMIZE = 0x0040000
 
 
 def environment(**more):
@@ -92,6 +94,7 @@ def install_wheel():
 @contextmanager
 def running():
     """Keep this prefix's server up, and end it afterwards with all its processes."""
+    _use_fixed_addresses()
     _run("wineserver", "-p", env=environment(), check=False)
     try:
         _run(
@@ -108,7 +111,18 @@ def running():
         _run("wineserver", "-k", env=environment(), check=False)
 
 
+def _use_fixed_addresses():
+    """Turn address randomization off for the programs that this thread starts, as ``setarch -R`` does.
+
+    Debian's Wine has no preloader that reserves the addresses that it needs. Where Linux has taken one,
+    the process ends with "failed to map the shared user data", or its parent reports "Internal error".
+    """
+    if ctypes.CDLL(None).personality(ADDR_NO_RANDOMIZE) < 0:
+        print("This system insists on random addresses, so a few of Wine's processes may fail to start.")
+
+
 def _create_prefix():
+    _use_fixed_addresses()
     quiet = {"env": environment(), "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     _run("wine", "wineboot", "--init", **quiet)
     _run("wine", "winecfg", "-v", "win10", **quiet)
