@@ -343,7 +343,7 @@ def test_lanes_are_listed_page_by_page(shell: Shell) -> None:
     shell.submit("greet", "ada")
     shell.out("lane", "disable", "a", "b")
     assert shell.json("lane", "list", "--limit", "2")["lanes"] == ["a", "b"]
-    assert "--cursor 'b'" in (shell.out("lane", "list", "--limit", "2") and shell.err)
+    assert f"--cursor {quote('b', always=True)}" in (shell.out("lane", "list", "--limit", "2") and shell.err)
     assert shell.json("lane", "list", "--cursor", "b")["lanes"] == ["default"]
 
 
