@@ -14,6 +14,7 @@ SOAK_S = 120
 
 
 def quick(arguments):
+    wine.install_metadata()
     with wine.running():
         options = ["--part", "quick", "-n", "2", "--dist", "worksteal", "-p", "no:cacheprovider"]
         return wine.run_python("-m", "pytest", *options, *arguments)

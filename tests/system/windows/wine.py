@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import zipfile
 from contextlib import contextmanager
 
 from tests.project.tree import ROOT
@@ -81,11 +82,17 @@ def set_up():
         stamp.touch()
 
 
+def install_metadata():
+    """Declare the pytest plugin and the extras to Windows Python, which imports the checkout's source."""
+    for old in PACKAGES.glob("flowfabric-*.dist-info"):
+        shutil.rmtree(old)
+    with zipfile.ZipFile(_build_wheel()) as wheel:
+        wheel.extractall(PACKAGES, [name for name in wheel.namelist() if ".dist-info/" in name])
+
+
 def install_wheel():
     """Install the checkout's wheel into a virtual environment, with pip, as a user does."""
-    shutil.rmtree(HOME / "dist", ignore_errors=True)
-    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", HOME / "dist")
-    [wheel] = (HOME / "dist").glob("*.whl")
+    wheel = _build_wheel()
     assert not run_python("-m", "venv", "--clear", "--without-pip", "--system-site-packages", ".windows/venv")
     command = installed("python", "-m", "pip", "install", "-Iq", "--no-deps", "--no-index", "--no-compile")
     _run(*command, wheel.relative_to(ROOT), env=environment(), input=b"", capture_output=True)
@@ -109,6 +116,13 @@ def running():
         yield
     finally:
         _run("wineserver", "-k", env=environment(), check=False)
+
+
+def _build_wheel():
+    shutil.rmtree(HOME / "dist", ignore_errors=True)
+    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", HOME / "dist")
+    [wheel] = (HOME / "dist").glob("*.whl")
+    return wheel
 
 
 def _use_fixed_addresses():
