@@ -41,7 +41,9 @@ def wait_for(name):
     return name
 
 def with_a_program(name):
-    subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", "a-steps-program"])
+    code = "import time; print(flush=True); time.sleep(600)"
+    program = subprocess.Popen([sys.executable, "-c", code, "a-steps-program"], stdout=subprocess.PIPE)
+    assert program.stdout.readline()  # Wine may fail to kill a process that is still starting.
     return wait_for(name)
 
 @ff.handler
