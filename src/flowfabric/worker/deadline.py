@@ -50,7 +50,7 @@ class ShutdownDeadline:
         self.drained_at = min(self.drained_at, time.monotonic() + (0 if at_once else self._drain_timeout_s))
 
     def postpone(self) -> None:
-        """Begin a drain anew, if one has begun and not ended. Call this in the event loop."""
+        """Restart the drain timeout, if it is running. Call this in the event loop."""
         if time.monotonic() < self.drained_at < math.inf:
             self.drained_at = time.monotonic() + self._drain_timeout_s
             self.begin(at_once=self._is_at_once)  # A second signal may have arrived meanwhile.

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 class WorkerService(Protocol):
-    """What an integration runs beside one worker."""
+    """An integration's service, which starts and stops with one worker."""
 
     async def start(self, deadline: ShutdownDeadline) -> None:
         """Start before the worker publishes its handlers, which inherit the context variables set here."""

@@ -1,4 +1,4 @@
-"""One execution of a task, in a thread or a pool process, and what its end means for the message."""
+"""Execution of a Celery task in a thread or a pool process, and classification of its outcome."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ WORKER_LOST: Final = "The worker stopped or died during the task."
 
 
 class Verdict(Enum):
-    """What becomes of a message."""
+    """The kind of an execution's outcome, which decides whether its run ends or is retried."""
 
     DONE = auto()
     FAILED = auto()

@@ -186,7 +186,7 @@ def as_worker(app: Any) -> Iterator[None]:
 
 
 class Traced(NamedTuple):
-    """What a pool gives to ``Request.on_success``. The value of a failure is its ``ExceptionInfo``."""
+    """The tracer's result, for ``Request.on_success``. The value of a failure is its ``ExceptionInfo``."""
 
     has_failed: int
     value: Any

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class WorkerView:
-    """What receivers of Celery's signals get in place of its worker and its consumer.
+    """A stand-in for Celery's worker and consumer objects, which receivers of its signals get.
 
     Attributes:
         queues: the queues that ``celery worker`` would serve.

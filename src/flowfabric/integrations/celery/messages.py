@@ -81,7 +81,7 @@ def message_of(
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the earlier attempts of a run have left to the next. A replay begins without it.
+    """The retry and redelivery state that a run keeps between attempts. A replay begins without it.
 
     Attributes:
         replay: the number of the run's replays when this was written.

@@ -1,4 +1,4 @@
-"""What a worker makes of Celery's settings: the kind of its pool, and the features that it lacks."""
+"""The choice of a worker's pool from Celery's settings, and warnings about unsupported features."""
 
 from __future__ import annotations
 
