@@ -6,6 +6,7 @@ import uuid
 from contextlib import suppress
 
 from flowfabric import FlowFabric, Task
+from flowfabric.contracts.blocking import PauseExecutionArgs, UnpauseExecutionArgs
 from flowfabric.errors import ExecutionNotEligible
 from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
 
@@ -130,6 +131,11 @@ class HeldBack(Case):
         await soon("the state", self.state, "suspended")
         await self.run().signal("go")
         await self.read()
+        # The worker keeps trying the run. If it were killed during a try, the run would stay active.
+        await self.ff.engine.execute(PauseExecutionArgs(execution_id=self.noted("main"), reason="wait"))
+
+    async def leave(self):
+        await self.ff.engine.execute(UnpauseExecutionArgs(execution_id=self.noted("main")))
 
     async def read(self):
         await soon("held-back runs", self.ff.runs(kind=self.main.kind, held_back=True).count, 1)
