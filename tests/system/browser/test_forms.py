@@ -86,6 +86,9 @@ async def test_an_invalid_answer_is_corrected_in_its_card(open_page, shop, conso
     await page.get_by_label("Comment").fill("two\nlines")
     await button(page, "Approve").click()
     await expect_error(page, "Cents", "must not be empty", console)
+    await expect(page.locator("[autofocus]")).to_have_count(
+        0 if options.get("java_script_enabled", True) else 1
+    )
     await page.get_by_label("Cents").fill("250")
     await button(page, "Refuse").click()
     answer = {"approved": False, "cents": 250, "method": "voucher", "comment": "two\nlines"}
