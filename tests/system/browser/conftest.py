@@ -9,9 +9,6 @@ from playwright.async_api import async_playwright, expect
 from tests.system.browser.chromium import FLAGS, MISSING, find_chromium
 from tests.system.browser.site import DESKTOP, PATIENCE_MS, TOKEN, open_site, sign_in
 
-EARLY_FOCUS = "Autofocus processing was blocked because a document already has a focused element"
-"""Chromium's notice when a test focuses a field before the page's first frame, as on a busy machine."""
-
 expect.set_options(timeout=PATIENCE_MS)
 
 
@@ -41,7 +38,7 @@ def console():
     """What pages wrote to the console or threw. It has to stay empty, which also proves the policy."""
     messages = []
     yield messages
-    assert [message for message in messages if EARLY_FOCUS not in message] == []
+    assert messages == []
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -50,8 +50,18 @@ async def open_site(url, public_url=None):
                 await serving
 
 
+async def click_and_fill(field, text):
+    """Fill a field on a new page that has an autofocus field.
+
+    Chromium applies autofocus in the first frame, and writes to the console if a field has the focus by then.
+    A click waits for that frame, while ``fill`` does not.
+    """
+    await field.click()
+    await field.fill(text)
+
+
 async def sign_in(page, token=TOKEN):
-    await page.get_by_label("API token").fill(token)
+    await click_and_fill(page.get_by_label("API token"), token)
     await page.get_by_role("button", name="Sign in").click()
     await page.wait_for_url(lambda url: "sign-in" not in url)
 
@@ -65,7 +75,7 @@ def button(page, name):
 
 
 async def confirm(page, name):
-    await page.get_by_label("Reason for").fill("on call")
+    await click_and_fill(page.get_by_label("Reason for"), "on call")
     await button(page, name).click()
 
 

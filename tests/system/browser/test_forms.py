@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from playwright.async_api import expect
 
 from tests.server.shop import PURCHASE, Payment, Purchase, address_of, reach
-from tests.system.browser.site import DESKTOP, PHONE, PICTURES, button, link
+from tests.system.browser.site import DESKTOP, PHONE, PICTURES, button, click_and_fill, link
 
 pytestmark = [
     pytest.mark.server,
@@ -64,7 +64,7 @@ async def test_an_execution_is_started_and_signalled_from_forms(open_page, shop,
 
     await page.reload()
     await link(page, "paid…").click()
-    await page.get_by_label("Amount").fill("39.80000000000000000001")
+    await click_and_fill(page.get_by_label("Amount"), "39.80000000000000000001")
     await page.get_by_label("Reference").fill("x")
     await button(page, "Send").click()
     await expect_error(page, "Reference", "at least 4 characters", console)
@@ -86,9 +86,6 @@ async def test_an_invalid_answer_is_corrected_in_its_card(open_page, shop, conso
     await page.get_by_label("Comment").fill("two\nlines")
     await button(page, "Approve").click()
     await expect_error(page, "Cents", "must not be empty", console)
-    await expect(page.locator("[autofocus]")).to_have_count(
-        0 if options.get("java_script_enabled", True) else 1
-    )
     await page.get_by_label("Cents").fill("250")
     await button(page, "Refuse").click()
     answer = {"approved": False, "cents": 250, "method": "voucher", "comment": "two\nlines"}

@@ -158,6 +158,7 @@ async def test_a_run_is_started_and_replayed_with_the_typed_numbers(app, open_pa
 async def test_a_signal_is_sent_with_a_decimal_comma_without_scripts(app, open_page):
     run = await reach(await app[0].submit("tip"), "suspended")
     page = await open_page(f"{address_of(run)}/signal?name=tip", java_script_enabled=False)
+    await page.get_by_label("Payload").click()
     await page.get_by_label("Payload").press_sequentially("4,50")
     await page.keyboard.press("Enter")
     assert await run.result() == "4.50"

@@ -8,7 +8,7 @@ from playwright.async_api import expect
 from flowfabric import Task
 from flowfabric.contracts.ids import parse_any_execution_id
 from tests.server.shop import MARKUP, Parcel, address_of, log, reach
-from tests.system.browser.site import ADMIN_TOKEN, PHONE, button, confirm, link
+from tests.system.browser.site import ADMIN_TOKEN, PHONE, button, click_and_fill, confirm, link
 
 pytestmark = [pytest.mark.server, pytest.mark.subprocess, pytest.mark.asyncio(loop_scope="session")]
 
@@ -31,7 +31,7 @@ async def test_a_key_leads_to_a_failed_child_whose_input_is_corrected(open_page,
     await page.locator("#children .row").first.click()
     await link(page, "Replay…").click()
     await expect(page.get_by_label("Zip")).to_have_value("8O331")
-    await page.get_by_label("Zip").fill("80331")
+    await click_and_fill(page.get_by_label("Zip"), "80331")
     await confirm(page, "Replay")
     await expect(page.locator("#flash")).to_contain_text("with the new input")
     child_id = parse_any_execution_id(page.url.rpartition("/")[2].partition("?")[0])
