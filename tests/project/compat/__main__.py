@@ -1,6 +1,7 @@
-"""Checks that today's code keeps the programs and the stores of the last release, and works beside it.
+"""Checks that today's code keeps the last release's programs and every release's stores.
 
-It prints a line for each break, and exits with 1 if there is one, or with 2 if it cannot judge.
+It prints a line for each break that the changelog does not name, and exits with 1 if there is one, or with 2
+if it cannot judge.
 """
 
 import argparse
@@ -13,16 +14,15 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from itertools import product
 from pathlib import Path
 
-from tests.project.compat import released_tests, scenes, stored_types, surface_changes
+from tests.project.compat import changelog, programs, scenes, stored_types, surface_changes
 from tests.project.compat.releases import CannotJudge, check_out, releases, today
 from tests.project.tree import ROOT
 from tests.support import postgres, valkey
 from tests.support.servers import CannotStart
 
-PARTS = ("surface", "stored-types", "upgrade", "side-by-side", "tests")
+PARTS = ("surface", "defaults", "stored-types", "programs", "upgrade", "side-by-side")
 STORES = ("sqlite", "postgres", "valkey")
 LOGS = ROOT / "build" / "compat"
 
@@ -44,15 +44,36 @@ def described(version, module, *arguments, given=None):
     return json.loads(done.stdout)
 
 
+def unnamed(breaks):
+    """Leave out the breaks that the changelog names. Nothing excuses a failed scene."""
+    steps = changelog.named_breaks(releases()[-1].version)
+    lines = [line for line in breaks if not changelog.is_named(line, steps)]
+    advice = f"Repair each, or name it in CHANGELOG.md: as code, in a first line under {changelog.HEADING!r}."
+    return [*lines, advice] if lines else []
+
+
 def check_surface(release):
     old = described(release, "surface", release.tree)
-    changes = surface_changes.changes(old, described(today(), "surface", "-", given=old))
-    return surface_changes.unexcused(changes, release.tree, ROOT)
+    new = described(today(), "surface", "-", given=old)
+    return unnamed(surface_changes.changes(old, new))
+
+
+def check_defaults(release):
+    old, new = (described(version, "defaults") for version in (release, today()))
+    return unnamed(
+        f"{name}: default {new[name]} instead of {old[name]}" for name in old if new[name] != old[name]
+    )
 
 
 def check_stored_types(release):
-    changes = stored_types.changes(described(release, "stored_types"), described(today(), "stored_types"))
-    return surface_changes.unexcused(changes, release.tree, ROOT)
+    return unnamed(
+        stored_types.changes(described(release, "stored_types"), described(today(), "stored_types"))
+    )
+
+
+def check_programs(release, jobs):
+    lines = unnamed(programs.check(release, jobs, LOGS))
+    return [*lines, f"The logs are in {LOGS.relative_to(ROOT)}/programs.log."] if lines else []
 
 
 def start_server(store, stack):
@@ -78,25 +99,25 @@ def check_scene(scene, release, store):
             with scenes.staged(url, folder, release) as stage:
                 scene(stage, release, today())
         except scenes.Faults as faults:
-            kept = shutil.copytree(folder, LOGS / f"{scene.__name__}-{release.name}-{store}")
-            return [*faults.args, f"the logs are in {kept.relative_to(ROOT)}"]
+            kept = shutil.copytree(folder, LOGS / f"{scene.__name__}-{release.number}-{store}")
+            return [*faults.args, f"The logs are in {kept.relative_to(ROOT)}."]
     return []
 
 
-def check_tests(release, arguments):
-    return released_tests.check(release, described(release, "surface", release.tree), arguments)
+def checks(versions, options):
+    """Yield the part, the release, the store if there is one, and the function of each check.
 
-
-def checks(versions, stores):
-    """Yield the part, the release, the store if there is one, and the function of each short check."""
+    The programs are left out, because they take all the jobs for themselves.
+    """
     last = versions[-1]
+    yield "surface", last, None, partial(check_surface, last)
+    yield "defaults", last, None, partial(check_defaults, last)
     yield "stored-types", last, None, partial(check_stored_types, last)
-    for release in reversed(versions):
-        yield "surface", release, None, partial(check_surface, release)
-    for store in stores:
+    for store in options.store or STORES:
         yield "side-by-side", last, store, partial(check_scene, scenes.side_by_side, last, store)
-    for release, store in product(reversed(versions), stores):
-        yield "upgrade", release, store, partial(check_scene, scenes.upgrade, release, store)
+    for release in reversed(versions):
+        for store in options.store or (STORES if options.all or release is last else ["sqlite"]):
+            yield "upgrade", release, store, partial(check_scene, scenes.upgrade, release, store)
 
 
 def judge(check):
@@ -115,32 +136,24 @@ def judge(check):
 
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="make compat", description=__doc__)
-    parser.add_argument(
-        "--all", action="store_true", help="add the earlier releases, and the last one's tests"
-    )
+    parser.add_argument("--all", action="store_true", help="upgrade every release on every store")
     parser.add_argument("--only", action="append", choices=PARTS, help="run this part; may be repeated")
     parser.add_argument("--store", action="append", choices=STORES, help="use this store; may be repeated")
     parser.add_argument("--jobs", type=int, default=2, help="the number of checks that run at a time")
-    parser.add_argument(
-        "pytest", nargs="*", help="after --, arguments for the release's tests, such as paths"
-    )
     return parser.parse_args()
 
 
 def main():
     options = parse_arguments()
-    parts = options.only or [part for part in PARTS if options.all or part != "tests"]
+    parts = options.only or PARTS
     shutil.rmtree(LOGS, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="flowfabric-releases-") as folder:
-        wanted = releases() if options.all else releases()[-1:]
-        versions = [check_out(release, Path(folder).resolve()) for release in wanted]
+        versions = [check_out(release, Path(folder).resolve()) for release in releases()]
         with ProcessPoolExecutor(options.jobs) as pool:
-            chosen = [check for check in checks(versions, options.store or STORES) if check[0] in parts]
-            verdicts = list(pool.map(judge, chosen))
-        if "tests" in parts:
-            verdicts.append(
-                judge(("tests", versions[-1], None, partial(check_tests, versions[-1], options.pytest)))
-            )
+            verdicts = list(pool.map(judge, [one for one in checks(versions, options) if one[0] in parts]))
+        if "programs" in parts:
+            last = versions[-1]
+            verdicts.append(judge(("programs", last, None, partial(check_programs, last, options.jobs))))
     return 0 if all(verdicts) else 1
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.project.tree import ROOT
 
-ROW = re.compile(r"\| (\d+) \| [\w.]+ \| `([\w.]+)` \| (\d+) \|")
+ROW = re.compile(r"\| (\d+) \| ([\w.]+) \| `([\w.]+)` \| (\d+) \|")
 
 
 class CannotJudge(Exception):
@@ -18,6 +18,7 @@ class Release(NamedTuple):
     """A row of the table of releases."""
 
     number: int
+    version: str
     commit: str
     store_format: int
 
@@ -37,7 +38,7 @@ def releases(root=ROOT):
     for line in [line for line in lines if line.startswith("|")][2:]:
         if not (row := ROW.fullmatch(line)):
             raise CannotJudge(f"this row of RELEASING.md is not understood: {line}")
-        found.append(Release(int(row[1]), row[2], int(row[3])))
+        found.append(Release(int(row[1]), row[2], row[3], int(row[4])))
     return found
 
 
@@ -59,4 +60,6 @@ def check_out(release, parent, root=ROOT):
     tree = parent / release.commit
     tree.mkdir()
     subprocess.run(["tar", "-x", "-C", tree], input=packed, check=True)
-    return Version(release.commit, release.number, tree)
+    return Version(
+        f"{release.version} ({release.commit}, format {release.store_format})", release.number, tree
+    )

@@ -9,11 +9,9 @@ import pytest
 from msgspec.inspect import type_info
 
 from flowfabric.stores.formats import STORE_FORMAT
-from tests.project.compat import released_tests, stored_types, surface, surface_changes
+from tests.project.compat import changelog, programs, stored_types, surface, surface_changes
 from tests.project.compat.actor import case_types
-from tests.project.compat.moved_names import MovedNames
 from tests.project.compat.releases import CannotJudge, check_out, releases, today
-from tests.project.tree import ROOT
 
 ORDER = {"type": "object", "properties": {"title": {"type": "string", "maxLength": 9}}, "required": []}
 ROUTE = {"requestBody": {"$ref": "#/components/schemas/Order"}, "responses": {}}
@@ -22,7 +20,7 @@ HTTP = {"paths": {"/orders": {"post": ROUTE}}, "components": {"schemas": {"Order
 
 def surface_of(http=HTTP, **names):
     described = {name: surface.describe(value) for name, value in names.items()}
-    return {"python": {"shop": described}, "http": http, "warnings": []}
+    return {"python": {"shop": described}, "http": http}
 
 
 @pytest.mark.central
@@ -31,15 +29,15 @@ def surface_of(http=HTTP, **names):
     [
         ({"pay": lambda order, tries=3, *, note="": None, "refund": print}, []),
         ({"charge": lambda order, tries=3: None}, ["pay: gone"]),
-        ({"pay": lambda order, tries=4: None}, ["pay parameters tries: default 4 instead of 3"]),
-        ({"pay": lambda order: None}, ["pay parameters tries: gone"]),
-        ({"pay": lambda order, note="", tries=3: None}, ["pay parameters: another order"]),
-        ({"pay": lambda order, tries=3, *, by: None}, ["pay parameters by: new, and required"]),
+        ({"pay": lambda order, tries=4: None}, ["pay(tries=): default 4 instead of 3"]),
+        ({"pay": lambda order: None}, ["pay(tries=): gone"]),
+        ({"pay": lambda order, note="", tries=3: None}, ["pay: parameters in another order"]),
+        ({"pay": lambda order, tries=3, *, by: None}, ["pay(by=): new, and required"]),
     ],
 )
 def test_a_changed_function_is_named(today, lines):
     released = surface_of(pay=lambda order, tries=3: None)
-    assert surface_changes.changes(released, surface_of(**today)) == [f"python shop {line}" for line in lines]
+    assert surface_changes.changes(released, surface_of(**today)) == [f"{line} (in shop)" for line in lines]
 
 
 @pytest.mark.central
@@ -47,19 +45,21 @@ def test_a_changed_function_is_named(today, lines):
     ("change", "lines"),
     [
         ({"properties": {"title": {"type": "string"}, "note": {}}}, []),
-        ({"properties": {}}, ["http schema Order properties title: gone"]),
-        ({"maxItems": 3}, ["http schema Order maxItems: a new limit"]),
-        ({"required": ["title"]}, ["http schema Order: title now required"]),
+        ({"properties": {}}, ["Order.title: gone"]),
+        ({"maxItems": 3}, ["Order: maxItems is a new limit"]),
+        ({"required": ["title"]}, ["Order.title: now required"]),
         (
             {"properties": {"title": {"type": "string", "maxLength": 8}}},
-            ["http schema Order properties title maxLength: 8 instead of 9"],
+            ["Order.title: maxLength 8 instead of 9"],
         ),
     ],
 )
 def test_a_request_that_must_say_more_is_named(change, lines):
     http = copy.deepcopy(HTTP)
     http["components"]["schemas"]["Order"] |= change
-    assert surface_changes.changes(surface_of(), surface_of(http)) == lines
+    assert surface_changes.changes(surface_of(), surface_of(http)) == [
+        f"{line} (http schema)" for line in lines
+    ]
 
 
 def test_a_renamed_attribute_or_keyword_is_named_but_not_a_positional_parameter():
@@ -74,16 +74,86 @@ def test_a_renamed_attribute_or_keyword_is_named_but_not_a_positional_parameter(
         for one in (released, renamed)
     )
     del old["python"]["shop"]["Run"]["inner attributes"]
-    lines = ["python shop Run members lane: gone", "python shop Run parameters wait: gone"]
+    lines = ["Run(wait=): gone (in shop)", "Run.lane: gone (in shop)"]
     assert surface_changes.changes(old, new) == lines
 
 
-def test_only_a_line_that_was_added_after_the_release_excuses_and_never_a_removal(tmp_path):
-    for name, text in (("old", "a # test\n"), ("new", "a # test\nb # test\nc\npython d # test\n")):
-        (tmp_path / name / "tests").mkdir(parents=True)
-        (tmp_path / name / surface_changes.WIDENED).write_text(text)
-    lines = ["a: wider", "b: wider", "c: wider", "python d: gone"]
-    assert surface_changes.unexcused(lines, tmp_path / "old", tmp_path / "new") == ["a: wider", *lines[2:]]
+def test_a_narrower_union_is_named_but_not_a_wider_one():
+    def with_delay(kind):
+        return surface_of(Options=msgspec.defstruct("Options", [("delay", kind)]))
+
+    assert surface_changes.changes(with_delay(int), with_delay(int | None)) == []
+    lines = ["Options.delay: type without NoneType (in shop)"]
+    assert surface_changes.changes(with_delay(int | None), with_delay(int)) == lines
+
+
+def test_a_module_and_a_flag_that_are_gone_are_named():
+    old = {"http": HTTP, "python": {"shop.old": {}}, "command line": {"list": {"--reason": {}}}}
+    new = {"http": HTTP, "python": {}, "command line": {"list": {}}}
+    lines = ["list --reason: gone (command line)", "shop.old: the module is gone"]
+    assert surface_changes.changes(old, new) == lines
+
+
+CHANGELOG = """
+## 0.4.0
+
+### Upgrade steps
+
+- **`shop.Door` and `Run.wait(timeout=)` are gone.**
+  Use `EntryPoint`.
+- **`--limit` is gone from `submit` and `schedule`.**
+- **`--version` is gone from `list`.**
+
+### New
+
+- `Run.cancel` takes a note.
+
+## 0.3.0
+
+### Upgrade steps
+
+1. **The example of `docs/steps.md` has another result.**
+
+## 0.2.0
+
+### Upgrade steps
+
+- **`Task.sleep` takes seconds.**
+"""
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("name", ["Door", "Run.wait(timeout=)", "schedule --limit", "docs/steps.md"])
+def test_a_break_passes_if_the_first_line_of_a_new_upgrade_step_names_it(name):
+    assert changelog.is_named(f"{name}: gone", changelog.named_breaks("0.2.0", CHANGELOG))
+
+
+@pytest.mark.central
+@pytest.mark.parametrize(
+    "name", ["EntryPoint", "Run", "Run.wait", "Run.cancel", "list --limit", "Task.sleep"]
+)
+def test_no_other_mention_lets_a_break_pass(name):
+    assert not changelog.is_named(f"{name}: gone", changelog.named_breaks("0.2.0", CHANGELOG))
+
+
+@pytest.mark.central
+@pytest.mark.parametrize(
+    ("module", "test", "line"),
+    [
+        ("compat.released_pages", "test_python[docs/steps.md]", "docs/steps.md: line 42, assert 1 == 2"),
+        ("docs.test_typed", "test_commands[server.md]", "docs/server.md: assert 1 == 2"),
+        (
+            "examples.test_examples",
+            "test_output[shop/demo.py-valkey]",
+            "examples/shop/demo.py: assert 1 == 2",
+        ),
+        ("examples.test_flask_shop", "test_orders[--preload]", "examples/flask_shop: assert 1 == 2"),
+    ],
+)
+def test_a_failed_program_is_named_by_its_path(module, test, line):
+    failure = '<failure message="assert 1 == 2">docs/steps.md:42: AssertionError</failure>'
+    cases = f'<testcase classname="tests.project.{module}" name="{test}">{failure}</testcase><testcase/>'
+    assert programs.failures(f"<testsuite>{cases}</testsuite>") == [line]
 
 
 Phase = enum.StrEnum("Phase", "open done")
@@ -126,27 +196,6 @@ def test_a_field_that_moves_in_a_row_is_named():
 @pytest.mark.slow
 def test_every_listed_struct_is_found():
     assert stored_types.OUTSIDE_RECORDS.keys() <= stored_types.describe_all()["roots"].keys()
-
-
-def test_a_released_test_follows_an_inner_name_but_not_a_public_one(tmp_path):
-    files = {
-        "old/flowfabric/a.py": "inner = 1\npublic = 1\nlost = 1\n",
-        "new/flowfabric/errors.py": "inner = 1\npublic = 1\n",
-    }
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).write_text(text)
-    moved = MovedNames(tmp_path / "old", tmp_path / "new", {"flowfabric.a": ["public"]})
-    places = [moved.place_of(f"flowfabric.a.{name}") for name in ("inner", "public", "lost")]
-    assert places == ["flowfabric.errors.inner", "flowfabric.a.public", None]
-
-
-def test_each_changed_test_is_one_function_with_a_permitted_reason():
-    lines = (ROOT / released_tests.CHANGED).read_text().splitlines()
-    assert [
-        line for line in lines if line and line[0] != "#" and not released_tests.LINE.fullmatch(line)
-    ] == []
-    assert not released_tests.LINE.fullmatch("tests/test_a.py # wording: a whole file")
 
 
 def test_the_releases_are_numbered_in_order_and_the_last_has_todays_format():

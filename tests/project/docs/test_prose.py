@@ -54,9 +54,10 @@ def test_the_readmes_ratios_are_those_of_the_benchmarks_page():
     assert slower == [ratio for _, ratio in ratios if float(ratio) < 1]
 
 
-def test_the_changelog_is_short_and_links_to_the_upgrade_page():
+def test_the_changelog_is_short_apart_from_its_upgrade_steps_and_links_to_the_upgrade_page():
     text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert len(text.split()) <= CHANGELOG_WORDS_MAX
+    features = re.sub(r"(?ms)^### Upgrade steps$.*?(?=^###? )", "", text)
+    assert len(features.split()) <= CHANGELOG_WORDS_MAX
     assert "(docs/reference/upgrading.md)" in text
 
 

@@ -103,8 +103,11 @@ class Case:
     async def halt(self):
         """Stay here until the first worker is killed. Later workers pass."""
         if self.is_first:
-            self._write("halt", True)
+            self.note_halt()
             await asyncio.Event().wait()
+
+    def note_halt(self):
+        self._write("halt", True)
 
     # For the methods above
 
@@ -145,10 +148,9 @@ class Case:
             raise Mismatch(f"{mismatch} ({reason})") from None
 
     async def count(self, target, state, wanted):
-        """Wait until a handler has this many runs in a state."""
-        await soon(
-            f"{state} runs of {target.kind}", self.ff.runs(kind=target.kind, state=state).count, wanted
-        )
+        """Wait until a handler, which may be given by its name, has this many runs in a state."""
+        kind = getattr(target, "kind", target)
+        await soon(f"{state} runs of {kind}", self.ff.runs(kind=kind, state=state).count, wanted)
 
     def effects_so_far(self):
         return self._read("effect")

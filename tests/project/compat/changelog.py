@@ -1,0 +1,31 @@
+"""The breaks that the changelog names, which alone may pass.
+
+Every check describes a break as a line ``NAME: PROBLEM``.
+"""
+
+import re
+
+from tests.project.tree import ROOT
+
+HEADING = "Upgrade steps"
+
+
+def named_breaks(release, changelog=None):
+    """Return the code spans in the first line of each upgrade step that is newer than the release.
+
+    The later lines of a step name the replacements, which must go on working.
+    """
+    text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8") if changelog is None else changelog
+    newer = re.split(rf"(?m)^## {re.escape(release)}$", text)[0]
+    sections = re.findall(rf"(?ms)^### {HEADING}$(.*?)(?=^###? |\Z)", newer)
+    steps = re.findall(r"(?m)^(?:-|\d+\.) .*", "".join(sections))
+    return [set(re.findall(r"`([^`]+)`", step)) for step in steps]
+
+
+def is_named(line, steps):
+    """Return whether one step has a break's name, with or without its module, or else each of its words."""
+    name = line.partition(": ")[0]
+    return any(
+        set(name.split()) <= spans or any(span == name or span.endswith(f".{name}") for span in spans)
+        for spans in steps
+    )
