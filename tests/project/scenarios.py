@@ -16,13 +16,12 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator
 
 ROOT: Final = Path(__file__).parents[2]
 """The folder that holds the sources, the tests and the documentation."""
 
 LIST: Final = ROOT / "tests" / "project" / "scenarios.toml"
-TEST_FOLDERS: Final = (ROOT / "tests", ROOT / "src" / "flowfabric" / "testing" / "conformance")
 
 
 Test: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
@@ -52,14 +51,13 @@ def load_scenarios(path: Path = LIST) -> list[Scenario]:
 
 
 @cache
-def marked_tests(folders: Iterable[Path] = TEST_FOLDERS) -> dict[str, list[str]]:
+def marked_tests() -> dict[str, list[str]]:
     """Scenario -> the tests that carry its number, as ``path::name``."""
     found: dict[str, list[str]] = {}
-    for folder in folders:
-        for path in sorted(folder.rglob("*.py")):
-            text = path.read_text("utf-8")
-            for number, test in marks_in(ast.parse(text)) if ".scenario(" in text else ():
-                found.setdefault(number, []).append(f"{path.relative_to(ROOT)}::{test.name}")
+    for path in sorted((ROOT / "tests").rglob("*.py")):
+        text = path.read_text("utf-8")
+        for number, test in marks_in(ast.parse(text)) if ".scenario(" in text else ():
+            found.setdefault(number, []).append(f"{path.relative_to(ROOT)}::{test.name}")
     return found
 
 

@@ -7,10 +7,9 @@ import pytest
 
 from tests.project.tree import ROOT
 
-SOURCE = ROOT / "src"
 MODULES = [
-    ".".join(path.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__")
-    for path in sorted(SOURCE.rglob("*.py"))
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removeprefix("src.").removesuffix(".__init__")
+    for path in sorted([*(ROOT / "src").rglob("*.py"), *(ROOT / "tests/kit").rglob("*.py")])
     if ">>> " in path.read_text(encoding="utf-8")
 ]
 

@@ -389,7 +389,7 @@ class Store(RecordStore, Protocol):
         """Delete one family's events up to sequence number ``upto``, which ``trim_events`` had spared."""
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock, and forget the latest time seen. Used only by ``flowfabric.testing``."""
+        """Shift the store's clock, and forget the latest time seen. Used only by tests."""
 
     async def wait_for_change(self, timeout_ms: int) -> bool:
         """Wait until *another* process may have committed, or until the timeout expires.

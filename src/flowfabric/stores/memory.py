@@ -62,7 +62,7 @@ class MemoryStore:
         return self.clock.read(self._mark_ms, self.clock_offset_ms)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock. Used only by ``flowfabric.testing``."""
+        """Shift the store's clock. Used only by tests."""
         self.clock_offset_ms = offset_ms
         self._mark_ms = 0
 

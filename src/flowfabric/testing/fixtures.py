@@ -5,7 +5,7 @@ pytest loads this module into every test run, so each fixture imports its own de
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import pytest
 import pytest_asyncio
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
 
     from flowfabric import sync
     from flowfabric.app import FlowFabric
-    from flowfabric.engine.engine import Engine
-    from flowfabric.testing.clock import ClockedStore, ManualClock
     from flowfabric.testing.simulation.runner import Simulation, SyncSimulation
 
 # ruff: noqa: PLC0415 - see the module's docstring
@@ -50,23 +48,3 @@ async def ff_sim(
     else:
         async with simulate(ff_app, url=ff_store_url) as simulation:
             yield simulation
-
-
-@pytest.fixture
-def ff_clock() -> ManualClock:
-    """Return a clock that stands still until the test advances it."""
-    from flowfabric.testing.clock import ManualClock
-
-    return ManualClock()
-
-
-@pytest_asyncio.fixture
-async def ff_engine(ff_store_url: str, ff_clock: ManualClock) -> AsyncIterator[Engine]:
-    """Yield a running engine on the store under test, which takes its time from ``ff_clock``."""
-    from flowfabric.engine.engine import Engine
-    from flowfabric.stores.urls import store_for
-
-    store = cast("ClockedStore", store_for(ff_store_url))
-    ff_clock.attach(store)
-    async with Engine(store, namespace="default") as engine:
-        yield engine

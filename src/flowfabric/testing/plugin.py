@@ -2,8 +2,6 @@
 
 ``ff_sim`` is a simulation of ``ff_app``, which you override in ``conftest.py`` to return your app.
 ``ff_store_url`` is the store's URL: an in-memory store, unless a test module overrides the fixture.
-``ff_clock`` is a clock that stands still until the test advances it. ``ff_engine`` is a running
-engine that uses that store and that clock.
 
 The fixtures need pytest-asyncio. The summary of FlowFabric's warnings does not.
 """
@@ -21,8 +19,7 @@ if TYPE_CHECKING:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the conformance suite's marker, the summary of warnings, and the fixtures if they work."""
-    config.addinivalue_line("markers", "scenario(id): covers one entry of the acceptance list")
+    """Register the summary of warnings, and the fixtures if they work."""
     if not (
         config.getoption("disable_warnings", default=False)
         or config.pluginmanager.has_plugin("flowfabric.warnings")

@@ -507,7 +507,7 @@ class PostgresStore(PackedLog):
         self._fence_id = fence_id
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""
+        """Shift the store's clock, persistently. Used only by tests."""
         await self._connections.fetch(self._statements.set_clock_offset, offset_ms)
         self._server_time.forget()
 

@@ -423,7 +423,7 @@ class SqliteStore(PackedLog):
         self._settings = msgspec.structs.replace(self._settings, fence_id=fence_id)
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""
+        """Shift the store's clock, persistently. Used only by tests."""
         await self._transact(lambda connection: records.set_clock_offset(connection, offset_ms))
 
     async def _transact(self, write: Callable[[Connection], R]) -> R:

@@ -576,7 +576,7 @@ class ValkeyStore(PackedLog):
         self._fence_id = fence_id
 
     async def set_clock_offset(self, offset_ms: int) -> None:
-        """Shift the store's clock, persistently. Used only by ``flowfabric.testing``."""
+        """Shift the store's clock, persistently. Used only by tests."""
         for shard in self._shards.all:
             setting = ("HSET", shard.state, "clock_offset_ms", offset_ms, "mark_ms", 0)
             await self._client.write(shard.slot, setting)
