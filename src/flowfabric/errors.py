@@ -570,7 +570,7 @@ class StaleLease(StateRefusal):
 
 
 class LeaseExpired(StateRefusal):
-    """The lease has expired (only older servers report this). Stop working on the run."""
+    """The lease has expired. FlowFabric never sends this code, since a lease lasts until it is replaced."""
 
 
 class LeaseRevoked(StateRefusal):

@@ -14,7 +14,7 @@ from flowfabric.cli.output import print_json
 from flowfabric.cli.values import decoded_json
 from flowfabric.client.exports import FORMATS
 from tests.server.shop import reach
-from tests.support.json_numbers import IN_CSV, NUMBERS, OUT_OF_RANGE
+from tests.support.json_numbers import NUMBERS, OUT_OF_RANGE
 
 VALUE = f'{{"a":{NUMBERS},"b":null}}'
 """A null beside a big integer makes the codec encode a value a second time, in search of NaN."""
@@ -75,7 +75,7 @@ def test_an_input_is_stored_shown_and_exported_with_its_digits(shell, way):
     for words in (["show", execution_id], ["show", execution_id, "--json"]):
         assert NUMBERS in shell.out(*words), words
     for name in FORMATS:
-        assert (IN_CSV if name == "csv" else NUMBERS) in shell.out("export", "--format", name), name
+        assert NUMBERS in shell.out("export", "--format", name), name
 
 
 @pytest.mark.slow

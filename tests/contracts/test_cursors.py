@@ -6,7 +6,7 @@ import pytest
 
 from flowfabric.contracts import streams
 from flowfabric.contracts.check import check
-from flowfabric.contracts.cursors import BEGINNING, END, START, StreamCursor, StreamCursorError
+from flowfabric.contracts.cursors import BEGINNING, END, START, StreamCursor, StreamCursorParseError
 from flowfabric.contracts.wire import from_json, to_json
 from flowfabric.engine import ids
 from flowfabric.errors import InvalidInput
@@ -35,7 +35,7 @@ def test_a_cursor_is_the_bare_string_on_the_wire(text):
     ],
 )  # fmt: skip
 def test_a_malformed_cursor_is_refused_with_its_rule(text, rule):
-    with pytest.raises(StreamCursorError) as caught:
+    with pytest.raises(StreamCursorParseError) as caught:
         StreamCursor(text)
     assert caught.value.rule == rule
 

@@ -14,7 +14,7 @@ from flowfabric.core.payloads.merge_patch import patch_document
 from tests.server.calls import create
 from tests.server.conftest import ID
 from tests.server.links import PUBLIC, held
-from tests.support.json_numbers import IN_CSV, NUMBERS, OUT_OF_RANGE
+from tests.support.json_numbers import NUMBERS, OUT_OF_RANGE
 from tests.support.simulations import everywhere
 
 LONG = "0.1000000000000000000001"
@@ -87,13 +87,13 @@ async def test_a_replay_keeps_the_digits_of_a_corrected_and_of_a_stored_input(po
         assert (response.status_code, await inputs(engine)) == (status, [NUMBERS])
 
 
-@pytest.mark.parametrize(("value", "in_csv"), [(NUMBERS, IN_CSV), (OUT_OF_RANGE, OUT_OF_RANGE)])
-async def test_a_stored_input_is_read_and_exported_with_its_digits(client, value, in_csv):
+@pytest.mark.parametrize("value", [NUMBERS, OUT_OF_RANGE])
+async def test_a_stored_input_is_read_and_exported_with_its_digits(client, value):
     await create(client, input_payload=list(value.encode()), namespace="default")
     assert value in (await client.get(f"/v1/runs/{ID}")).text
     for name in FORMATS:
         exported = await client.get(f"/v1/view/export?format={name}")
-        assert (in_csv if name == "csv" else value) in exported.text, name
+        assert value in exported.text, name
 
 
 @pytest.mark.slow

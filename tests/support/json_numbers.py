@@ -3,5 +3,3 @@
 NUMBERS = "[1.234567890123456789012345678901,123456789012345678901234567890,1.10,-0.0,1E+2,1e-400]"
 OUT_OF_RANGE = "[1e400]"
 """Refused where it enters as JSON, and passed on unchanged if a low-level client has stored it."""
-IN_CSV = "[1.234567890123456789012345678901,123456789012345678901234567890,1.1,-0.0,100.0,1e-400]"
-"""The format ``csv`` spells a number as a float, unless that changes its value."""

@@ -34,7 +34,6 @@ def test_an_unrelated_test_loads_only_the_plugin(pytestconfig):
     assert pytestconfig.pluginmanager.has_plugin("flowfabric.fixtures")
     assert {name for name in sys.modules if name.startswith("flowfabric")} == {
         "flowfabric",
-        "flowfabric._moved",
         "flowfabric.testing",
         "flowfabric.testing.fixtures",
         "flowfabric.testing.plugin",

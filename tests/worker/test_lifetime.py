@@ -11,10 +11,8 @@ from flowfabric import Every, FlowFabric, Task, errors, sync
 from flowfabric.contracts.demand import ReadDemandArgs, ReadPendingWorkArgs
 from flowfabric.contracts.leases import ClaimBatchArgs, IssueClaimGrantArgs
 from flowfabric.contracts.workers import RegisterWorkerArgs
-from flowfabric.engine.operations import backend
 from flowfabric.remote import HttpEngine
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
-from flowfabric.server.routes.commands import operations
 from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import ManualClock, simulate
 from flowfabric.worker import lifetime
@@ -259,19 +257,6 @@ async def test_a_worker_gives_up_on_work_that_does_not_move_and_says_so(clock, m
     await app.stop()
     assert "timers or schedules have been due" in caplog.text
     assert "waiting runs could not be claimed" in caplog.text
-
-
-@pytest.mark.other_backend
-async def test_behind_a_server_without_the_operation_a_worker_goes_by_its_claims(remote, monkeypatch, caplog):
-    @remote.handler
-    async def job(): ...
-
-    monkeypatch.delitem(operations(), "read_pending_work")
-    monkeypatch.setattr(backend, "public_operations", lambda: tuple(operations()))
-    run = await remote.submit(job)
-    await work_off(remote)
-    assert await run.state() == "completed"
-    assert "may stop early" in caplog.text
 
 
 @pytest.mark.realtime

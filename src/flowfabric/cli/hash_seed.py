@@ -165,7 +165,7 @@ async def _seed_of(app: FlowFabric, offer: int | None) -> int | None:
     try:
         seed = (await engine.execute(ReadHashSeedArgs())).seed
     except FlowFabricError as error:
-        # A worker can work for a server of an earlier release, and waits for one whose store is down.
+        # A worker waits for a server whose store is down.
         _warn(f"the store is unavailable, or its server does not provide the seed [{error.code}]")
         return None
     finally:

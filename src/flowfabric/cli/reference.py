@@ -27,7 +27,6 @@ Write run ids in full, and quote them because they contain braces: `'{fp:7}:0199
 Durations are numbers with units: `500ms`, `30s`, `5m`, `2h`, `1d`, `1w`, `1h30m`.
 
 An option has one meaning in all commands: `--failure` selects runs, and `--because` is a note.
-A flag after "also spelled" works in that command, but means something else in others.
 An option that a command cannot follow is refused if the command would destroy what the option excludes.
 So `retention` and `keys rotate` refuse `--namespace` if the store has other namespaces.
 Other commands that cover all namespaces warn of that flag, and none of them uses `FF_NAMESPACE`.

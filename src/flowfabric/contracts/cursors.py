@@ -26,9 +26,6 @@ _MESSAGES: Final = {
 }
 """The error message for each parsing rule."""
 
-StreamCursorError = StreamCursorParseError
-"""Former name of ``StreamCursorParseError``."""
-
 
 class StreamCursor(msgspec.Struct, frozen=True):
     """A position in a frame stream, serialised as a bare string.

@@ -95,7 +95,7 @@ class ClaimGrantIssued(Outcome, tag="Granted"):
 
 IssueClaimGrantOutcome: TypeAlias = ClaimGrantIssued
 IssueClaimGrantResult: TypeAlias = IssueClaimGrantOutcome
-"""Former name of ``IssueClaimGrantOutcome``."""
+"""The second name that the contracts give ``IssueClaimGrantOutcome``."""
 
 
 class IssueClaimGrantArgs(Command[IssueClaimGrantOutcome]):
@@ -585,7 +585,7 @@ class ReclaimGranted(Outcome, tag="Granted"):
 
 IssueReclaimGrantOutcome: TypeAlias = ReclaimGranted | NotReclaimable | ReclaimCapExceeded
 IssueReclaimGrantResult: TypeAlias = IssueReclaimGrantOutcome
-"""Former name of ``IssueReclaimGrantOutcome``."""
+"""The second name that the contracts give ``IssueReclaimGrantOutcome``."""
 
 
 class IssueReclaimGrantArgs(Command[IssueReclaimGrantOutcome]):
@@ -631,7 +631,7 @@ ReclaimExecutionOutcome: TypeAlias = (
     ExecutionReclaimed | NotReclaimable | ReclaimCapExceeded | ReclaimGrantNotFound
 )
 ReclaimExecutionResult: TypeAlias = ReclaimExecutionOutcome
-"""Former name of ``ReclaimExecutionOutcome``."""
+"""The second name that the contracts give ``ReclaimExecutionOutcome``."""
 
 
 class ReclaimExecutionArgs(Command[ReclaimExecutionOutcome]):

@@ -41,7 +41,6 @@ from flowfabric.contracts.journal import Ordinal
 from flowfabric.contracts.keyring import WaitpointToken
 from flowfabric.contracts.limits import (
     CHOICES_MAX,
-    PAGE_ROWS_MAX,  # noqa: F401 - existing programs import it from this module
     PAYLOAD_SCHEMA_CHARS_MAX,
     PENDING_WAITPOINTS_PAGE,
     SUSPEND_PAST_TOLERANCE_MS,

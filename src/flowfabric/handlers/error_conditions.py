@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-from flowfabric._moved import MOVED
 from flowfabric.handlers.exceptions import Fatal, Retry
 from flowfabric.util.arguments import refusal
 
@@ -62,5 +61,5 @@ def is_named(error: BaseException, name: str, classes: tuple[type[Exception], ..
     if declared := tuple(kind for kind in classes if kind.__name__ == name):
         return isinstance(error, declared)
     module, _, class_name = name.rpartition(".")
-    exported = getattr(sys.modules.get(MOVED.get(module, module)), "__dict__", {}).get(class_name)
+    exported = getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
     return any(kind is exported or kind.__name__ == name for kind in type(error).__mro__)

@@ -67,8 +67,8 @@ class HandlerSlots:
     def reserve(self, claim: ClaimBatchArgs) -> ClaimBatchArgs:
         """Narrow a claim to the free slots of each pool, and keep those until ``release`` is called.
 
-        A claim has one limit for some of its kinds, which the process pool uses too, and which older servers
-        obey. So it gets the smallest, and may end while some of these kinds still have room.
+        A claim has one limit for some of its kinds, which the process pool uses too. So it gets the
+        smallest, and may end while some of these kinds still have room.
         """
         self.release()
         free = {kind: min(pool.free, claim.limit) for kind, pool in self.pools.items() if kind in claim.kinds}

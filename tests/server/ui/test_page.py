@@ -450,7 +450,7 @@ async def test_a_bulk_action_asks_for_the_namespace_where_there_are_several(clie
 async def test_a_wrong_answer_and_a_late_one_say_why_they_do_not_count(client, shop):
     run = await shop.question("refund")
     address = addresses(await read(client, "/ui/inbox"), "action")[-1]
-    assert "a whole" in (await client.post(address, data={"pressed": "Decline", "answer.cents": "many"})).text
+    assert "a whole" in (await client.post(address, data={"pressed": "Refuse", "answer.cents": "many"})).text
     assert await run.state() == "suspended"
     await run.cancel("withdrawn")
     assert "is closed" in (await client.post(address, data={"pressed": "Approve"})).text

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from flowfabric.stores.notifications import Notice
 
 SKIPPED_S: Final = 30.0
-"""How long a worker is skipped at most. A worker of an earlier release does not announce its leases."""
+"""How long a worker is skipped at most. The notice of its next lease may be lost."""
 OFFERS_MAX: Final = 512
 """The maximum number of executions whose turns are watched. The oldest is dropped first."""
 

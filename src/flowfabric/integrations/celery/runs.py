@@ -159,7 +159,7 @@ class Runs:
     async def report(self, failure: Failure[Message]) -> None:
         """Tell Celery of a run that has ended without its knowledge, unless it has been replayed since."""
         if failure.state == "failed" and failure.category == SELF_REPORTED:
-            return  # A process of the last release has started this hook.
+            return  # A process of 0.1.0, which does not know the category, has stored this hook.
         view = await self._app.run(failure.execution_id).view()
         if failure.generation in (None, view.generation):
             await self.pool.chore(self._report, failure)

@@ -14,8 +14,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric._moved import MOVED
 from flowfabric.task.stored_errors import imports
+from flowfabric.task.stored_errors.earlier_modules import MOVED
 from flowfabric.task.stored_errors.placeholders import HoldBack, NotStored
 from flowfabric.task.stored_errors.records import ClassName, StoredClass
 from flowfabric.task.stored_errors.stand_ins import adopt_future_classes, described_by, stand_in

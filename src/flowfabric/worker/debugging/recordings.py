@@ -103,7 +103,7 @@ async def read_recording(
         raise RecordingError("the run keeps changing while it is read. Try again, or pause it first")
     if recording.claim.is_masked or recording.journal.is_masked:
         raise RecordingError(MASKED.format("copy of the run"))
-    with suppress(errors.FlowFabricError):  # The token has another role, or the server an earlier release.
+    with suppress(errors.FlowFabricError):  # The token may have another role.
         recording = replace(recording, hash_seed=await read(ReadHashSeedArgs()))
     if codecs is None or codecs.offload is None:
         return recording

@@ -90,7 +90,7 @@ def _warn_of_late_lock(handler: Handler[..., Any]) -> None:
         "place in the lock's queue until a worker computed the lock"
     )
     remedy = (
-        "Start a worker, which publishes the Template, before the first submission, and upgrade older clients"
+        "Start a worker, which publishes the Template, before the first submission"
         if isinstance(handler.lock, TemplateKey)
         else "Replace the lock function with a Template, or pass lock= in each submission by name"
     )

@@ -25,7 +25,9 @@ class StoredRetention(Case):
         await self.ff.set_retention(MONTH, failed_retention=math.inf)
 
     async def verify(self):
-        same("stored period", (await self.ff.retention()).stored.retention_ms, MONTH * 1_000)
+        status = await self.ff.retention()
+        same("stored period", status.stored.retention_ms, MONTH * 1_000)
+        same("workers that ignore it", status.earlier_workers, ())
 
 
 class DeclaredSteps(Case):

@@ -1,48 +1,19 @@
-"""Import paths and stored class names of earlier releases."""
+"""The class names that journals of earlier releases have stored."""
 
-import subprocess
 import sys
-from importlib import import_module
-from importlib.util import find_spec
 
 import msgspec
 import pytest
 
 import flowfabric
 from flowfabric import Fatal, Retry, SignalTimeout
-from flowfabric._moved import MOVED
 from flowfabric.reruns.branches import ExitInBranch
 from flowfabric.task.calls.children import FailedChildren
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
-IMPORTABLE = [old for old in MOVED if not old.startswith("flowfabric.branching.")]
-
 
 def refuse(reason):
     raise AssertionError(reason)
-
-
-@pytest.mark.parametrize("old", IMPORTABLE)
-def test_an_old_path_offers_the_objects_of_the_current_module(old):
-    alias, current = import_module(old), import_module(MOVED[old])
-    public = {name: value for name, value in vars(current).items() if not name.startswith("_")}
-    assert {name: getattr(alias, name) for name in alias.__all__} == public
-    assert current.__name__ == MOVED[old]
-
-
-@pytest.mark.subprocess
-def test_an_old_path_works_as_the_first_import_and_as_an_attribute():
-    program = (
-        "from flowfabric.engine.feeds import Feed\n"
-        "from flowfabric.testing.simulation import Stuck, simulate\n"
-        "import flowfabric\n"
-        "assert flowfabric.outcomes.Fatal is flowfabric.Fatal\n"
-    )
-    subprocess.run([sys.executable, "-c", program], check=True)
-
-
-def test_a_path_that_never_existed_is_not_found():
-    assert find_spec("flowfabric.budgetting") is None
 
 
 @pytest.mark.parametrize(
