@@ -5,7 +5,6 @@ import json
 import sys
 import tracemalloc
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -27,9 +26,8 @@ def read(path):
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
-def test_every_encoding_and_line_ending_is_read_across_chunks(tmp_path, monkeypatch, encoding, newline):
-    monkeypatch.setattr("flowfabric.util.textfiles._CHUNK_BYTES", 5)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_every_line_ending_and_byte_order_mark_is_read(tmp_path, encoding, newline):
     text = newline.join(['"café 🦊\u2028"', " ", "\ufeff[1, 2] ", "3"])
     (tmp_path / "many").write_bytes(text.encode(encoding))
     assert read(tmp_path / "many") == [(1, '"café 🦊\u2028"'.encode()), (3, b"[1, 2]"), (4, b"3")]
@@ -39,15 +37,27 @@ def test_every_encoding_and_line_ending_is_read_across_chunks(tmp_path, monkeypa
     ("data", "problem"),
     [
         (b"1\n\n{\n", "line 3 is not JSON"),
-        ('1\n"café"\n'.encode("cp1252"), "line 2 is not valid UTF-8"),
-        ("1\n22".encode("utf-16")[:-1], "line 2 is not valid UTF-16"),
-        ("1\n".encode("utf-16-le"), "without a byte-order mark"),
+        ('1\r"café"\r'.encode("cp1252"), "many, line 2 is not UTF-8 text. Save the file as UTF-8"),
+        ("1\n".encode("utf-16"), "line 1 is not UTF-8 text"),
+        ("1\n".encode("utf-16-le"), "line 1 is not UTF-8 text"),
+        (b"1\n" + "2\n".encode("utf-32"), "line 2 is not UTF-8 text"),
     ],
 )
 def test_a_damaged_file_is_refused_with_its_line(tmp_path, data, problem):
     (tmp_path / "many").write_bytes(data)
     with pytest.raises(UsageError, match=problem):
         read(tmp_path / "many")
+
+
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_a_line_past_the_limit_leaves_its_neighbours_whole(tmp_path, monkeypatch, mark, newline):
+    monkeypatch.setattr(module, "PAYLOAD_BYTES_MAX", 4)
+    lengths = [4, 5, 4, 6, 3, 7, 10, 11, 4, 5]
+    (tmp_path / "many").write_bytes(newline.join(mark + "7" * length for length in lengths).encode())
+    assert read(tmp_path / "many") == [
+        (number, b"7" * length if length <= 4 else None) for number, length in enumerate(lengths, 1)
+    ]
 
 
 def test_an_absent_file_is_named(tmp_path):
@@ -59,14 +69,11 @@ def test_an_absent_file_is_named(tmp_path):
 @pytest.mark.parametrize(
     "chunk", [b"7" * MIB, b'"%b"\n' % (b"x" * (MIB // 4))], ids=["one line", "many lines"]
 )
-def test_memory_does_not_grow_with_the_file(monkeypatch, chunk):
-    chunks = iter([chunk] * (40 * MIB // len(chunk)))
-    monkeypatch.setattr(
-        sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(read=lambda _: next(chunks, b"")))
-    )
+def test_memory_does_not_grow_with_the_file(tmp_path, chunk):
+    (tmp_path / "many").write_bytes(chunk * (40 * MIB // len(chunk)))
     tracemalloc.start()
     try:
-        with json_lines("-") as lines:
+        with json_lines(str(tmp_path / "many")) as lines:
             assert sum(map(len, lines.batches())) == lines.total > 0
         assert tracemalloc.get_traced_memory()[1] < 16 * MIB
     finally:

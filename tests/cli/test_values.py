@@ -70,11 +70,18 @@ def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
         values.json_payload(f"@{tmp_path / 'absent.json'}", "it")
 
 
-def test_a_file_is_taken_with_a_byte_order_mark_or_in_utf_16(tmp_path: Path) -> None:
+def test_a_byte_order_mark_does_not_count_towards_the_limit(tmp_path: Path) -> None:
     file = tmp_path / "input.json"
-    for encoding in ("utf-8-sig", "utf-16"):
-        file.write_text('{"article": "café"}', encoding=encoding)
-        assert values.json_payload(f"@{file}", "it") == '{"article": "café"}'.encode()
+    file.write_text('"café"', encoding="utf-8-sig")
+    assert values.json_payload(f"@{file}", "it", bytes_max=7) == '"café"'.encode()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32", "cp1252"])
+def test_a_file_in_another_encoding_is_refused_with_the_remedy(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "input.json"
+    file.write_text('"café"', encoding=encoding)
+    with pytest.raises(UsageError, match=r"input\.json, line 1 is not UTF-8 text. Save the file as UTF-8"):
+        values.json_payload(f"@{file}", "it", bytes_max=7)
 
 
 def test_an_invalid_payload_is_reported_with_file_and_line(tmp_path: Path) -> None:

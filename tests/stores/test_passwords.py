@@ -26,7 +26,7 @@ async def refusal_of(source, timeout_ms=30_000):
 
 
 @pytest.mark.parametrize("ending", ["\n", "", "\r\n", "\n\n"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 async def test_a_file_is_read_as_people_save_it(tmp_path, ending, encoding):
     (file := tmp_path / "password").write_bytes((SECRET + ending).encode(encoding))
     file.chmod(0o644)
@@ -48,9 +48,10 @@ async def test_a_relative_path_stays_the_same_file(tmp_path, monkeypatch):
         (b"\n", "gave an empty password"),
         (b"user\ns3cret\n", "has several lines"),
         (SECRET.encode("latin-1"), "is not UTF-8 text"),
+        (SECRET.encode("utf-16"), "is not UTF-8 text (save it as UTF-8)"),
         (b"s3cret" * 11_000, "is larger than 65,536 bytes"),
     ],
-    ids=["missing", "empty", "lines", "latin-1", "large"],
+    ids=["missing", "empty", "lines", "latin-1", "utf-16", "large"],
 )
 async def test_an_unusable_file_is_named_with_the_cause(tmp_path, content, problem):
     if content is not None:

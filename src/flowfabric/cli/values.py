@@ -263,21 +263,19 @@ def source_of(path: str) -> str:
 def _file_bytes(path: str, bytes_max: int) -> bytes:
     """Read a file or standard input, and return its text as UTF-8 without a byte-order mark.
 
-    If the input is so large that it exceeds ``bytes_max`` in any encoding, only its beginning is read and
-    returned. That part still exceeds ``bytes_max``, so the caller's size check fails.
+    Of an input that exceeds ``bytes_max``, only enough is returned for the caller's size check to fail.
 
     Raises:
-        UsageError: the input is unreadable, or its text encoding cannot be determined.
+        UsageError: the input is unreadable, or is not UTF-8 text.
     """
     from flowfabric.errors import InvalidInput
     from flowfabric.util.textfiles import decode_text, read_bytes
 
-    # Read enough bytes for the largest encoding, UTF-32, which has 4 bytes per character and a byte-order
-    # mark.
-    size = 4 * (bytes_max + 2)
+    size = bytes_max + 4  # A byte-order mark has three bytes.
     try:
         data = sys.stdin.buffer.read(size) if path == "-" else read_bytes(path, size)
-        return data if len(data) == size else decode_text(data, source_of(path)).encode()
+        is_too_large = len(data) == size and b"\0" not in data  # UTF-16 text may fit once it is UTF-8.
+        return data if is_too_large else decode_text(data, source_of(path)).encode()
     except InvalidInput as error:
         raise UsageError(str(error)) from error
 

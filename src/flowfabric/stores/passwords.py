@@ -108,7 +108,7 @@ def _read_file(path: Path) -> str:
     try:
         password = decode_text(data, path).rstrip("\r\n")
     except errors.InvalidInput:
-        raise _Unusable("is not UTF-8 text") from None
+        raise _Unusable("is not UTF-8 text (save it as UTF-8)") from None
     if "\n" in password:
         raise _Unusable("has several lines, instead of only the password")
     return password

@@ -212,7 +212,9 @@ def test_the_readmes_commands_work_in_cmd_beside_the_page_and_ctrl_c_drains(scen
 
 def test_json_arrives_by_a_file_as_the_error_advises_and_an_export_is_utf_8(scene):
     assert '"@FILE"' in scene.type("flowfabric submit greet '\"Ada\"'", code=2)
-    (scene.folder / "input.json").write_text('{"name": "Łukasz"}', encoding="utf-16")  # as PowerShell 5 does
+    (scene.folder / "input.json").write_text(
+        '{"name": "Łukasz"}', encoding="utf-8-sig"
+    )  # as PowerShell 5 can
     scene.flowfabric('submit greet "@input.json"')
     scene.flowfabric("export --format csv > runs.csv")
     exported = (scene.folder / "runs.csv").read_bytes()
