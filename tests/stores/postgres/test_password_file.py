@@ -1,6 +1,5 @@
-"""A password file works as libpq reads it, and as asyncpg does."""
+"""A password file works as libpq reads it."""
 
-import asyncpg
 import psycopg
 import pytest
 
@@ -43,35 +42,45 @@ async def log_in(url):
 
 
 @pytest.mark.parametrize(
-    ("reader", "text", "password", "failed_logins"),
+    ("text", "password"),
     [
-        ("libpq", r"*:*:*:shop:host\:5432/?a=b", "host:5432/?a=b", 0),
-        ("libpq", r"*:*:*:shop:a\\b", r"a\b", 0),
-        ("libpq", "*:*:*:shop:word:a comment", "word", 1),
-        ("libpq", "*:*:*:shop:word \n", "word ", 1),
-        ("libpq", "broken:line\r\n#*:*:*:*:no\r\n*:*:*:other:no\r\n*:5432:postgres:shop:word\r\n", "word", 0),
-        ("libpq", "{folder}:*:*:*:word", "word", 0),
-        ("libpq", "localhost:*:*:*:no\n{folder}:*:*:*:word", "word", 1),
-        ("driver", "*:*:*:shop:host:5432/?a=b", "host:5432/?a=b", 0),
-        ("driver", r"*:*:*:shop:a\b", r"a\b", 0),
-        ("driver", r"*:*:*:shop:a\\b", r"a\\b", 1),
-        ("driver", r"*:*:*:shop:a\:b", r"a\:b", 1),
-        ("driver", "  *:*:*:shop:word  \n", "word", 0),
-        ("driver", "localhost:5432:*:*:word\n*:*:*:*:no", "word", 0),
+        (r"*:*:*:shop:host\:5432/?a=b", "host:5432/?a=b"),
+        (r"*:*:*:shop:a\\b", r"a\b"),
+        (r"*:*:*:shop:a\b", "ab"),
+        ("*:*:*:shop:word:a comment", "word"),
+        ("*:*:*:shop:word \n", "word "),
+        ("*:*:*:shop:wörd", "wörd"),
+        ("broken:line\r\n#*:*:*:*:no\r\n*:*:*:other:no\r\n*:5432:postgres:shop:word\r\n", "word"),
+        ("localhost:*:*:*:no\n{folder}:*:*:*:word", "word"),
     ],
 )
-async def test_an_entry_that_either_reader_accepts_works(
-    server, file, *, reader, text, password, failed_logins
-):
-    file.write_text(text.format(folder=server.folder))
-    url, log = url_of(server, password, passfile=str(file)), server.folder / "log"
-    if reader == "libpq":
-        psycopg.connect(url).close()
-    else:
-        await (await asyncpg.connect(url)).close()
-    before = log.read_text().count("authentication failed")
+async def test_an_entry_means_what_it_does_in_libpq(server, file, text, password):
+    file.write_text(text.format(folder=server.folder), encoding="utf-8")
+    url = url_of(server, password, passfile=str(file))
+    psycopg.connect(url).close()
     await log_in(url)
-    assert log.read_text().count("authentication failed") - before == failed_logins
+
+
+async def test_a_wrong_password_costs_one_login(server, file):
+    file.write_text("*:*:*:shop:host:5432")
+    url, log = url_of(server, "host:5432"), server.folder / "log"
+    before = log.read_text().count("authentication failed")
+    with pytest.raises(errors.StoreError, match="password"):
+        await log_in(url)
+    assert log.read_text().count("authentication failed") - before == 1
+
+
+@pytest.mark.parametrize("data", [b"\xef\xbb\xbf*:*:*:*:word", b"# caf\xe9\r*:*:*:*:word\r"])
+async def test_a_byte_order_mark_or_a_comment_in_another_encoding_does_no_harm(server, file, data):
+    file.write_bytes(data)
+    await log_in(url_of(server, "word"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+async def test_a_failed_login_names_a_file_in_another_encoding(server, file, encoding):
+    file.write_text("*:*:*:*:wörd", encoding=encoding)
+    with pytest.raises(errors.StoreUnusable, match=f"{file} is not UTF-8 text. Save it as UTF-8"):
+        await log_in(url_of(server, "wörd"))
 
 
 async def test_the_default_file_is_read_for_each_login_unless_a_password_is_given(server, file, monkeypatch):
@@ -85,7 +94,15 @@ async def test_the_default_file_is_read_for_each_login_unless_a_password_is_give
 
 def test_an_ipv6_address_is_matched_without_its_escapes(file):
     file.write_text(r"\:\:1:6000:shop:shop:word")
-    assert PasswordFile({"user": "shop"}).passwords("::1", 6000) == ["word"]
+    assert PasswordFile({"user": "shop"}).password("::1", 6000) == "word"
+
+
+@pytest.mark.parametrize(
+    ("host", "password"), [(None, "local"), ("/run/postgresql", "local"), ("/srv", "any")]
+)
+def test_only_a_socket_in_a_default_folder_is_localhost(file, host, password):
+    file.write_text("localhost:*:*:*:local\n*:*:*:*:any")
+    assert PasswordFile({"user": "shop"}).password(host, None) == password
 
 
 async def test_a_file_that_others_may_read_is_named_and_not_used(server, file, caplog):

@@ -80,19 +80,8 @@ async def connect(settings: Settings, url: str) -> Any:
 
 
 async def _log_in(settings: Settings, link: Link, file: PasswordFile, **arguments: Any) -> Any:
-    """Connect to one address, with each password that the password file may mean."""
-    *earlier, last = file.passwords(arguments["host"], arguments["port"])
-    for password in earlier:
-        try:
-            return await _connect_to(settings, link, password=password, **arguments)
-        except asyncpg.PostgresError as error:
-            if not is_wrong_password(root_cause(error)):
-                raise
-    return await _connect_to(settings, link, password=last, **arguments)
-
-
-async def _connect_to(settings: Settings, link: Link, **arguments: Any) -> Any:
-    connection = await asyncpg.connect(**arguments)
+    password = file.password(arguments["host"], arguments["port"])
+    connection = await asyncpg.connect(password=password, **arguments)
     try:
         raw = connection._transport.get_extra_info("socket")  # noqa: SLF001 - the driver has no keepalive
         if raw is not None:
