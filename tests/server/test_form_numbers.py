@@ -23,14 +23,12 @@ def read(schema, text, current=None):
 @pytest.mark.parametrize(
     ("number", "texts"),
     [
-        ("4.50", ["4.50", "4,50", " +4,50 ", "04.50"]),
-        ("-4.50", ["-4,50", "\u22124.50"]),
-        ("1250.00", ["1.250,00", "1,250.00", "1 250,00", "1\u202f250,00", "1'250.00", "1250,00"]),
-        ("1250000", ["1.250.000", "1,250,000", "1 250 000"]),
+        ("4.50", ["4.50", " +4.50 ", "04.50"]),
+        ("-4.50", ["-4.50"]),
         ("1250", ["01250"]),
-        ("0.125", ["0.125", "0,125", ",125"]),
+        ("0.125", ["0.125", ".125"]),
         *((text, [text]) for text in ("1.2500", "1234.567", "1.250e0", "-0.0", "0.0000001", str(2**70 + 1))),
-        ("0.1000000000000000000000000000000001", ["0,1000000000000000000000000000000001"]),
+        ("0.1000000000000000000000000000000001", ["0.1000000000000000000000000000000001"]),
     ],
 )
 def test_a_number_with_one_reading_keeps_its_digits(number, texts):
@@ -39,34 +37,36 @@ def test_a_number_with_one_reading_keeps_its_digits(number, texts):
         assert read(DECIMAL, text) == f'"{number}"'
 
 
-@pytest.mark.parametrize(
-    "text", ["27.000", "1,250", "1.234", "-100.000", "+1,001", "1000,000", "01,250", "001.250"]
-)
+@pytest.mark.parametrize("text", ["27.000", "1.234", "-100.000", "+1.001", "001.250"])
 def test_an_ambiguous_number_is_refused_with_both_ways_to_write_it(text):
     for schema in ({"type": "number"}, DECIMAL, UNION, {}):
         with pytest.raises(InvalidInput, match="ambiguous") as refusal:
             read(schema, text)
         grouped, decimal = re.search(r"write (\S+) if .*, or (\S+) if", refusal.value.rule).groups()
-        assert Decimal(read(schema, grouped).strip('"')) == Decimal(re.sub("[.,]", "", text))
-        assert Decimal(read(schema, decimal).strip('"')) == Decimal(text.replace(",", "."))
+        assert Decimal(read(schema, grouped).strip('"')) == Decimal(text.replace(".", ""))
+        assert Decimal(read(schema, decimal).strip('"')) == Decimal(text)
 
 
-@pytest.mark.parametrize("text", ["27.000", "27,000", "1000.000", "1.250"])
-def test_a_whole_number_has_no_three_decimals(text):
-    with pytest.raises(InvalidInput, match=f"without a separator, as {re.sub('[.,]', '', text)}"):
+@pytest.mark.parametrize("text", ["27.000", "27,000", "1000.000", "1.250", "4.5", "1e3"])
+def test_a_whole_number_has_only_digits(text):
+    with pytest.raises(InvalidInput, match="without separators, such as 1250"):
         read({"type": "integer"}, text)
 
 
-def test_a_leading_zero_gives_no_whole_number_or_duration_a_reading():
-    for parse, text in ((parse_limit, "027.000"), (parse_duration_ms, "01.500h")):
-        with pytest.raises(ValueError, match="ambiguous"):
-            parse(text)
+def test_a_leading_zero_gives_no_duration_a_reading():
+    with pytest.raises(ValueError, match="ambiguous"):
+        parse_duration_ms("01.500h")
+
+
+@pytest.mark.parametrize("text", ["4,50", "1,250", "1.250,00", "1,250.00", "1 250", "1'250", "1.250.000"])
+def test_a_comma_or_a_grouped_number_is_refused_with_an_example(text):
+    for schema in ({"type": "number"}, DECIMAL, UNION):
+        with pytest.raises(InvalidInput, match=r"a decimal point and no other separator, such as 1250\.50"):
+            read(schema, text)
 
 
 def test_a_text_that_is_no_number_is_refused():
-    texts = (
-        "-|,|5.|1,25,0|1.250.00|1,250,00|1.250,000.5|12 50|1,23.4|--1|1_000|0x10|NaN|inf|4,50 €|\u0661|1e400"
-    )
+    texts = "|-|.|e3|5.|\u22124|--1|1_000|0x10|5k|NaN|inf|4.50 €|\u0661|1e400"
     for text, is_whole in product(texts.split("|"), (False, True)):
         with pytest.raises(ValueError, match="expected a"):
             parse_number(text, is_whole=is_whole)
@@ -98,12 +98,13 @@ def test_a_shown_value_that_looks_ambiguous_keeps_its_value(schema, value):
     ("schema", "keyboard"),
     [
         ({"type": "integer", "minimum": 0}, "numeric"),
-        ({"type": "number", "exclusiveMinimum": 0}, "decimal"),
-        ({"type": "number", "minimum": -1}, "text"),
+        ({"type": "integer", "exclusiveMinimum": 0}, "numeric"),
+        ({"type": "number", "minimum": 0}, "text"),
+        ({"type": "integer", "minimum": -1}, "text"),
         ({"type": "integer", "maximum": 9}, "text"),
         (DECIMAL, "text"),
     ],
 )
-def test_a_number_gets_a_keypad_unless_it_may_need_a_minus_sign(schema, keyboard):
+def test_a_number_gets_a_keypad_unless_it_may_need_a_minus_sign_or_a_point(schema, keyboard):
     [field] = form_fields(json.dumps(schema))
     assert (field.attributes["type"], field.attributes["inputmode"]) == ("text", keyboard)

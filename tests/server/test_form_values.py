@@ -107,7 +107,7 @@ def test_any_text_gives_json_or_an_error_for_its_field():
         ({"type": "string"}, '"a"', "", '""'),
         ({"type": ["string", "null"]}, '"a"', "", "null"),
         ({"type": "integer"}, '"two"', "2", "2"),
-        ({"type": "integer"}, "1", "1e3", "1000"),
+        ({"type": "integer"}, "1", "+01000", "1000"),
         ({"type": "number"}, "1", ".10", "0.10"),
         (DECIMAL, '"1"', "0.1000000000000000000001", '"0.1000000000000000000001"'),
         ({"enum": ["1", 1]}, "1", '"1"', '"1"'),

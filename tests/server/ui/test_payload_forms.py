@@ -194,7 +194,7 @@ async def test_the_start_form_has_a_typed_field_for_each_property(client):
     }
     assert shown == {
         "input.quantity": ["text", "numeric"],
-        "input.price": ["text", "decimal"],
+        "input.price": ["text", "text"],
         "input.due": ["date"],
         "input.zip_code": ["text"],
         "input.size": "select",
@@ -268,7 +268,12 @@ async def test_a_kind_without_a_declaration_takes_json_with_all_its_digits(clien
             "input.due": ("2027-02-30", "expected a date"),
         },
         {"input.zip_code": ("", "must not be empty"), "input.size": ("", "must not be empty")},
-        {"input.price": ("49,90 EUR", "expected a number, such as 1250.50")},
+        {
+            "input.price": (
+                "49,90 EUR",
+                "expected a number with a decimal point and no other separator, such as 1250.50",
+            )
+        },
         {"input.items": ('[1, "x"]', "$.items[1]: expected int, got str")},
         {"idempotency_key": ("k" * 2_000, "")},
     ],

@@ -77,7 +77,7 @@ async def sim(paid, sim):
         ("edited", "/ui/inbox", "answer.arguments.amount", {"pressed": "Approve"}),
     ],
 )
-async def test_a_form_refuses_an_ambiguous_amount_and_reads_a_comma(
+async def test_a_form_refuses_an_ambiguous_amount_and_reads_a_plain_one(
     client, ff, sim, paid, *, kind, address, name, more
 ):
     run = await ff.submit(kind, "1" if kind == "pay" else None)
@@ -85,23 +85,23 @@ async def test_a_form_refuses_an_ambiguous_amount_and_reads_a_comma(
     paid.clear()
     form = await open_form(client, address.format(address_of(run)))
     assert (form.controls[name]["type"], form.controls[name]["inputmode"]) == ("text", "text")
-    response = await form.send(client, {name: "1,250", **more})
+    response = await form.send(client, {name: "1.250", **more})
     await sim.settle()
     again = HtmlForm(response.text)
-    assert (response.status_code, again.values[name], paid) == (400, "1,250", [])
+    assert (response.status_code, again.values[name], paid) == (400, "1.250", [])
     assert "write 1250 if the separator marks thousands, or 1.25 if" in again.errors[name]
-    assert (await again.send(client, {name: "1.250,00", **more})).status_code == 303
+    assert (await again.send(client, {name: "1250.00", **more})).status_code == 303
     await sim.settle()
     assert paid == ["1250.00"]
 
 
-async def test_a_link_refuses_an_ambiguous_amount_and_reads_a_comma(client, ff, sim, paid, links):
+async def test_a_link_refuses_an_ambiguous_amount_and_reads_a_plain_one(client, ff, sim, paid, links):
     run = await ff.submit("approved")
     await sim.settle()
     answer = held(links[0]) | {"approved": True}
     response = await client.post("/w/answer", json=answer | {"form": {"amount": "27.000"}})
     assert "27.000 is ambiguous" in response.json()["field_errors"]["amount"]
-    response = await client.post("/w/answer", json=answer | {"form": {"amount": "4,50"}})
+    response = await client.post("/w/answer", json=answer | {"form": {"amount": "4.50"}})
     await run.result()
     assert (paid, response.json()["recorded"]) == (["4.50"], "Recorded: Amount 4.50")
 
@@ -112,11 +112,11 @@ async def test_a_link_refuses_an_ambiguous_amount_and_reads_a_comma(client, ff, 
     [
         (
             "approved",
-            {"answer.amount": "1.250,00", "by": "ada"},
+            {"answer.amount": "1250.00", "by": "ada"},
             "Approved: Refund? Recorded: Amount 1250.00<",
         ),
-        ("edited", {"answer.arguments.amount": "4,50"}, "? Recorded: Amount 4.50<"),
-        ("edited", {"answer.arguments.amount": "1," + "1" * 400}, "111…<"),
+        ("edited", {"answer.arguments.amount": "4.50"}, "? Recorded: Amount 4.50<"),
+        ("edited", {"answer.arguments.amount": "1." + "1" * 400}, "111…<"),
     ],
     ids=["answer", "argument", "long"],
 )
@@ -144,8 +144,8 @@ async def test_a_limit_is_read_like_any_whole_number(client, ff, subject):
     form = await open_form(client, address)
     assert (form.controls[name]["type"], form.controls[name]["inputmode"]) == ("text", "numeric")
     response = await form.send(client, {name: "2.000", "reason": "busy"})
-    assert (response.status_code, "as 2000" in response.text, await limit()) == (400, True, 5)
-    await form.send(client, {name: "2 000", "reason": "busy"})
+    assert (response.status_code, "without separators" in response.text, await limit()) == (400, True, 5)
+    await form.send(client, {name: "2000", "reason": "busy"})
     assert await limit() == 2_000
 
 

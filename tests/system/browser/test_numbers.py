@@ -122,13 +122,12 @@ async def test_an_amount_is_approved_on_a_phone(app, open_page, console, way):
     if way == "link":
         await page.goto(link)
     amount = page.get_by_label("Amount")
-    await expect(amount).to_have_attribute("inputmode", "decimal")
     await photograph(page, f"{way}-1")
     await type_into(amount, "1.250")
     await button(page, "Approve").tap()
     await expect_refusal(amount, "write 1250 if the separator marks thousands, or 1.25 if", console)
     await photograph(page, f"{way}-2")
-    await type_into(amount, "4,50")
+    await type_into(amount, "4.50")
     await button(page, "Approve").tap()
     await photograph(page, f"{way}-3")
     await expect(page.get_by_text("Recorded: Amount 4.50")).to_be_in_viewport()
@@ -141,7 +140,7 @@ async def test_a_run_is_started_and_replayed_with_the_typed_numbers(app, open_pa
     page = await open_page("/ui/start?kind=order&ns=numbers")
     await type_into(page.get_by_label("Number"), "4.711")
     await button(page, "Start").click()
-    await expect_refusal(page.get_by_label("Number"), "without a separator, as 4711", console)
+    await expect_refusal(page.get_by_label("Number"), "without separators", console)
     await type_into(page.get_by_label("Number"), "4711")
     await button(page, "Start").click()
     await expect(page.locator("#input")).to_contain_text("4711")
@@ -149,17 +148,17 @@ async def test_a_run_is_started_and_replayed_with_the_typed_numbers(app, open_pa
     assert await run.result() == "4711 1.250"
 
     await page.goto(f"{address_of(run)}/replay")
-    await type_into(page.get_by_label("Price"), "-1.250,00")
+    await type_into(page.get_by_label("Price"), "-1250.00")
     await confirm(page, "Replay")
     await expect(page.locator("#flash")).to_contain_text("with the new input")
     assert await run.result() == "4711 -1250.00"
 
 
-async def test_a_signal_is_sent_with_a_decimal_comma_without_scripts(app, open_page):
+async def test_a_signal_is_sent_with_decimals_without_scripts(app, open_page):
     run = await reach(await app[0].submit("tip"), "suspended")
     page = await open_page(f"{address_of(run)}/signal?name=tip", java_script_enabled=False)
     await page.get_by_label("Payload").click()
-    await page.get_by_label("Payload").press_sequentially("4,50")
+    await page.get_by_label("Payload").press_sequentially("4.50")
     await page.keyboard.press("Enter")
     assert await run.result() == "4.50"
 
@@ -173,7 +172,7 @@ async def test_a_limit_of_two_thousand_does_not_become_two(open_page, shop, cons
     field = page.locator("[inputmode=numeric]").first
     await type_into(field, "2.000")
     await confirm(page, "Change the limits")
-    await expect(page.get_by_role("alert")).to_contain_text("as 2000")
+    await expect(page.get_by_role("alert")).to_contain_text("without separators")
     console[:] = [line for line in console if "status of 400" not in line]
     await type_into(field, "2000")
     await button(page, "Change the limits").click()
@@ -195,7 +194,15 @@ async def test_a_choice_is_sent_with_all_its_digits(app, browser, has_choices):
         assert await run.result() == list(map(str, msgspec.json.decode(NUMBERS, type=list[Decimal])))
 
 
-@pytest.mark.parametrize(("text", "message"), [("1.250", "write 1250 if"), ("-1", "at least 0")])
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("1.250", "write 1250 if"),
+        ("4,50", "decimal point"),
+        ("1.250,00", "decimal point"),
+        ("-1", "at least 0"),
+    ],
+)
 async def test_an_invalid_amount_is_refused_before_the_time_to_undo_is_over(
     app, open_page, console, text, message
 ):
@@ -215,7 +222,7 @@ async def test_checking_an_amount_does_not_send_it(app, open_page):
     await requests.get()
     page = await open_page("/ui/inbox")
     await stop_clock(page)
-    await type_into(page.get_by_label("Amount"), "4,50")
+    await type_into(page.get_by_label("Amount"), "4.50")
     async with page.expect_response(lambda response: response.request.method == "POST") as checked:
         await button(page, "Approve").click()
     assert (await checked.value).status == 204
@@ -232,7 +239,7 @@ async def test_typing_replaces_a_default(app, open_page, *, kind, first, second,
     page = await open_page(f"/ui/start?kind={kind}&ns=numbers")
     if kind == "ship":
         await expect(page.get_by_label("Carrier")).to_have_accessible_description("Default: DHL")
-    for label, typed in ((first, "7"), (second, "1.250,50")):
+    for label, typed in ((first, "7"), (second, "1250.50")):
         await page.get_by_label(label, exact=True).click(delay=50)
         await page.keyboard.type(typed)
     await button(page, "Start").click()

@@ -237,20 +237,16 @@ def _with_markup(field: FormField, schema: Schema) -> FormField:
     if kind == "date" and not (text and _misfit(Schema(format="date"), json.dumps(text))):
         return replace(field, attributes={"type": "date"})
     if kind in NUMERIC:
-        # A browser's number control drops or misreads separators, and the mouse wheel changes its value.
-        attributes = {"type": "text", "inputmode": _keyboard(schema, kind), "autocomplete": "off"}
+        # A browser's number control drops the keys that it does not expect: Chromium sends 4,50 as 450.
+        # A phone's keypads have no minus sign, and in many regions a comma in place of the point.
+        bounds = (schema.minimum, schema.exclusive_minimum)
+        is_count = kind == "integer" and any(bound is not None and bound >= 0 for bound in bounds)
+        attributes = {"type": "text", "inputmode": "numeric" if is_count else "text", "autocomplete": "off"}
         return replace(field, attributes=attributes)
     if schema.format == "password":
         # Otherwise, the browser may fill in the API token that it saved at the sign-in.
         return replace(field, attributes={"type": "password", "autocomplete": "new-password"})
     return replace(field, attributes={"type": "text"})
-
-
-def _keyboard(schema: Schema, kind: Kind) -> str:
-    """Return a number's ``inputmode``. A phone's keypads have no minus sign, so they need a lower bound."""
-    if not any(bound is not None and bound >= 0 for bound in (schema.minimum, schema.exclusive_minimum)):
-        return "text"
-    return "numeric" if kind == "integer" else "decimal"
 
 
 def _is_ticked(text: str | None) -> bool:
