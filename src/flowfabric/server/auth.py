@@ -38,11 +38,6 @@ TOKENS_MAX: Final = 1_000
 BEARER: Final = b"Bearer "
 RECHECK_MS: Final = 5_000
 """How often a waiting request rechecks its token's expiry, since the wall clock can jump."""
-SECONDS_MAX: Final = 100_000_000_000
-"""The threshold below which a timestamp is read as seconds instead of milliseconds.
-
-This number is in the year 5138 when read as seconds, and in 1973 when read as milliseconds.
-"""
 
 
 class Role(StrEnum):
@@ -352,16 +347,7 @@ def _entry_of(table: Any, path: Path, number: int) -> TokenEntry:
 
 
 def _instant_ms(value: Any) -> int:
-    """Convert a timezone-aware datetime, or seconds or milliseconds since the epoch, to milliseconds.
-
-    >>> _instant_ms(1_798_675_200) == _instant_ms(1_798_675_200_000)
-    True
-
-    Raises:
-        ValueError: the value has none of these forms.
-    """
-    if isinstance(value, datetime) and value.tzinfo is not None:
-        return int(value.timestamp() * 1_000)
-    if type(value) is not int or value < 0:
+    """Convert a TOML time with a zone to milliseconds. A number, whose unit is unknown, is a ValueError."""
+    if not isinstance(value, datetime) or value.tzinfo is None:
         raise ValueError("expires_at: expected a time with a time zone, such as 2027-01-31T00:00:00Z")
-    return value * 1_000 if value < SECONDS_MAX else value
+    return int(value.timestamp() * 1_000)
