@@ -269,11 +269,17 @@ def test_a_batch_of_messages_reports_its_usage_in_its_results():
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_a_large_download_is_not_parsed(monkeypatch, method, content_type):
     parsed, row = [], {"type": "row", "text": "a" * 1_000}
-    for module, name in ((formats, "parse_object"), (framing, "skim_object")):
+    for module, name in ((formats, "parse_object"), (framing, "object_or_none")):
         monkeypatch.setattr(module, name, lambda data: parsed.append(data) or {})
     body = {"rows": [row] * 500} if content_type == JSON else [row] * 500
     assert read("/export", content_type, body, method) == Answer()
     assert sum(map(len, parsed)) < 30_000
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_an_error_beside_data_is_no_failure_at_any_size(size):
+    body = {"error": "one input was skipped", "data": ["a" * size], **USAGE}
+    assert read("/v1/embeddings", JSON, body).ending is Ending.COMPLETE
 
 
 def test_the_usage_of_a_large_answer_counts():

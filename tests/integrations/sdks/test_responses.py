@@ -98,6 +98,7 @@ PLACES = pytest.mark.parametrize(
         {"headers": {"authorization": f"Basic {BASIC}"}},
         {"headers": {"x-goog-api-key": KEY}},
         {"headers": {"cookie": f"theme=dark; id={KEY}"}},
+        {"headers": {"cookie": f'prefs={{"theme":"dark"}}; cart[0]=7; id={KEY}'}},
         {"params": {"key": KEY}},
         {"params": {"access_token": KEY}},
     ],

@@ -92,6 +92,7 @@ def encoded(text: str) -> bytes:
 
 def cookies_of(request: Any) -> Iterator[tuple[str, str]]:
     """Yield the name and the value of each cookie in a request."""
+    # `http.cookies` drops a whole line for one value such as `{"a":1}`, and would leave its secrets unmasked.
     for line in request.headers.get_list("cookie"):
         for pair in line.split(";"):
             name, _, value = pair.strip().partition("=")

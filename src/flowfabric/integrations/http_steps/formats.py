@@ -134,7 +134,7 @@ def read_answer(method: str, path: str, content_type: str, body: bytes) -> Answe
             and not any(map(body.__contains__, _USAGE_MARKERS))
         ):
             return Answer()
-        if (document := framing.skim_object(body)) is not None:
+        if (document := framing.object_or_none(body)) is not None:
             return _read_document(posted, path, document)
         if must_be_json and not parse_object(next(framing.json_lines(body.lstrip())).data):
             return Answer(Ending.CUT, is_paid=True)

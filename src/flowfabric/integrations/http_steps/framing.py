@@ -14,14 +14,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 Document = dict[str, Any]
 
-_MALFORMED: Final = (ValueError, RecursionError, msgspec.DecodeError)
-_MEMBERS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_MEMBER_BYTES_MAX: Final = 65_536
-_ENVELOPES: Final = ("choices", "candidates", "message", "output", "response")
+_MALFORMED: Final = (ValueError, RecursionError)
 _LINE: Final = re.compile(rb"[^\r\n]+")
 _FIELD: Final = re.compile(rb"^(data|event)(?:: ?(.*))?$", re.MULTILINE)
 _BETWEEN_ELEMENTS: Final = re.compile(r"[\s,\[]*")
@@ -40,28 +35,16 @@ class Event(NamedTuple):
 
 def parse_object(data: bytes) -> Document:
     """Return a JSON object, or an empty one if the data is anything else."""
-    if data[:1] not in b"{ \t\r\n":
-        return {}
-    try:
-        return as_object(msgspec.json.decode(data))
-    except _MALFORMED:
+    return object_or_none(data) or {}
+
+
+def object_or_none(data: bytes) -> Document | None:
+    """Return a JSON object, or None if the data is anything else."""
+    if data.lstrip().startswith(b"{"):
         # The SDKs use this parser, which also accepts `-Infinity` and half of a surrogate pair.
         with suppress(*_MALFORMED):
             return as_object(json.loads(data))
-    return {}
-
-
-def skim_object(body: bytes) -> Document | None:
-    """Return a JSON object without bulky members such as vectors or files, or None if it is malformed."""
-    try:
-        members = _MEMBERS.decode(body).items()
-        return {
-            name: msgspec.json.decode(raw)
-            for name, raw in members
-            if len(raw) <= _MEMBER_BYTES_MAX or name in _ENVELOPES
-        }
-    except _MALFORMED:
-        return parse_object(body) or None
+    return None
 
 
 def as_object(value: Any) -> Document:
