@@ -98,6 +98,22 @@ async def test_a_server_that_asks_to_be_left_alone_is(pauses: list[float]) -> No
     assert [pause for pause in pauses if pause >= 3] == [3]
 
 
+@pytest.mark.parametrize(
+    ("header", "asked"),
+    [
+        ("2.5", [2.5]),
+        ("Fri, 01 Jan 2100 00:00:00 GMT", [5]),
+        ("Mon, 01 Jan 2001 00:00:00 GMT", []),
+        ("soon", []),
+    ],
+)
+async def test_retry_after_has_seconds_or_a_date(pauses, header, asked):
+    server = Server(lambda _: httpx.Response(503, json={}, headers={"Retry-After": header}), told)
+    async for engine in started(server):
+        await engine.execute(ServerTimeArgs())
+    assert [pause for pause in pauses if pause >= 1] == asked
+
+
 @pytest.mark.scenario("HTTP-013")
 async def test_the_number_of_retries_is_bounded(pauses: list[float]) -> None:
     server = Server(*[Status(503)] * 9)

@@ -217,9 +217,9 @@ def shown_age(at_ms: int | None, now_ms: int) -> str:
     """Format a timestamp relative to now, such as ``5m ago`` or ``in 2h``."""
     if at_ms is None:
         return ""
-    if at_ms <= now_ms:
-        return f"{shown_duration(now_ms - at_ms)} ago"
-    return f"in {shown_duration(at_ms - now_ms)}"
+    length_ms = abs(at_ms - now_ms)
+    length = shown_duration(length_ms // 1_000 * 1_000 or length_ms)
+    return f"{length} ago" if at_ms <= now_ms else f"in {length}"
 
 
 def iso_times(row: object, *names: str) -> dict[str, str | None]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
-_UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"))
-_WORDS: Final = ((86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1_000, "second"))
+_UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
+_WORDS: Final = {"d": "day", "h": "hour", "m": "minute", "s": "second"}
 _CALENDAR_END_MS: Final = 253_402_300_799_999
 """The last millisecond of the year 9999."""
 
@@ -32,29 +32,42 @@ def shown_time(at_ms: int | None) -> str:
     return moment_of(at_ms / 1_000).strftime("%Y-%m-%d %H:%M:%S.") + f"{at_ms % 1_000:03d}Z"
 
 
-def shown_duration(length_ms: int) -> str:
-    """Format a duration using its two largest units.
+def shown_duration(length_ms: int, units: int = 2) -> str:
+    """Format a duration, rounded to its largest ``units`` units. Five units are exact.
+
+    A single unit is the largest that fits about twice. With more, a time below a minute has decimals.
 
     >>> shown_duration(3_725_000), shown_duration(4_200), shown_duration(90)
-    ('1h 2m', '4s', '90ms')
+    ('1h 2m', '4.2s', '90ms')
+    >>> shown_duration(90_400, 1), shown_duration(266_400_092, 5)
+    ('90s', '3d 2h 92ms')
     """
-    rest, parts = length_ms, []
+    if length_ms < 1_000:  # noqa: PLR2004 - a second
+        return f"{max(0, length_ms)}ms"
+    if units == 1:
+        size, unit = next((pair for pair in _UNITS[:3] if length_ms >= 1.9 * pair[0]), _UNITS[3])
+        return f"{(length_ms + size // 2) // size}{unit}"
+    if length_ms < 60_000:  # noqa: PLR2004 - a minute
+        return f"{length_ms / 1_000:.{units + 1}g}s"
+    step = [size for size, _ in _UNITS if size <= length_ms][:units][-1]
+    rest, parts = (length_ms + step // 2) // step * step, []
     for size, unit in _UNITS:
-        if rest >= size:
-            parts.append(f"{rest // size}{unit}")
-            rest %= size
-    return " ".join(parts[:2]) or f"{length_ms}ms"
+        count, rest = divmod(rest, size)
+        parts += [f"{count}{unit}"] if count else []
+    return " ".join(parts)
 
 
 def duration_words(length_ms: int) -> str:
-    """Format a duration for a sentence, rounded to the largest unit that fits into it about twice.
+    """Spell out a duration in a single unit, for a sentence.
 
     >>> duration_words(14 * 86_400_000 - 5_000), duration_words(86_400_000), duration_words(1_000)
     ('14 days', '24 hours', '1 second')
     """
-    size, unit = next((pair for pair in _WORDS if length_ms >= 1.9 * pair[0]), _WORDS[-1])
-    count = round(length_ms / size)
-    return f"{count:,} {unit}{'s' * (count > 1)}" if count > 0 else "less than a second"
+    if round(length_ms / 1_000) < 1:
+        return "less than a second"
+    text = shown_duration(max(length_ms, 1_000), 1)
+    count = int(text[:-1])
+    return f"{count:,} {_WORDS[text[-1]]}{'s' * (count > 1)}"
 
 
 def relative_words(at_ms: int, now_ms: int) -> str:

@@ -12,6 +12,7 @@ import logging
 import random
 import re
 import ssl
+import time
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
@@ -23,6 +24,7 @@ from flowfabric import errors
 from flowfabric.remote.problems import RETRYABLE, error_of, error_of_fault, may_succeed_later
 from flowfabric.util.addresses import is_loopback, scheme_only
 from flowfabric.util.forks import close_in_children
+from flowfabric.util.retry_after import retry_after_ms
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -236,8 +238,8 @@ def _checked_token(text: str) -> str:
 
 def _retry_after_s(response: httpx.Response) -> float:
     """Return the response's ``Retry-After`` delay in seconds, capped at ``RETRY_AFTER_S_MAX``."""
-    text = response.headers.get("retry-after", "")
-    return min(float(text), RETRY_AFTER_S_MAX) if text.isascii() and text.isdigit() else 0.0
+    delay_ms = retry_after_ms(response.headers.get("retry-after", ""), time.time() * 1_000)
+    return min((delay_ms or 0) / 1_000, RETRY_AFTER_S_MAX)
 
 
 def _document_of(response: httpx.Response) -> Any:

@@ -19,11 +19,11 @@ from flowfabric.contracts.events import Family, TailEventsArgs
 from flowfabric.contracts.keyring import SeedWaitpointHmacSecretArgs
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
 from flowfabric.contracts.runs import ReadRunArgs
+from flowfabric.core.instants import shown_duration
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import ExecutionNotEligible
 from flowfabric.server import Role, ServerOptions, entry_for
-from flowfabric.server.ui.formats import duration
 from flowfabric.stores.urls import store_for
 from tests.server.conftest import SECRET
 from tests.server.shop import MARKUP, address_of
@@ -224,7 +224,8 @@ async def test_the_slowest_steps_come_first_and_tags_are_no_step(client, ff, sim
     assert "tags" not in text(page, "timeline")
     steps = await read(client, link(page, "Slowest steps"))
     slowest = [
-        f"{one.number} {one.name} {duration(one.duration_ms)}" for one in await run.steps(order="slowest")
+        f"{one.number} {one.name} {shown_duration(one.duration_ms)}"
+        for one in await run.steps(order="slowest")
     ]
     assert (text(steps, "steps"), len(slowest)) == (" ".join(slowest), 3)
     assert text(await read(client, link(steps, "Oldest first")), "steps").startswith("1 first")

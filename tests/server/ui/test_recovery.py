@@ -219,7 +219,7 @@ async def test_the_times_of_a_long_run_have_dates(client, sim, ran):
     assert await dates(address) == [""]
     await sim.advance(4 * DAY_S + 1)
     assert await dates(address) == await dates(f"{address}/logs") == ["2027-01-04", "2027-01-08"]
-    assert "completed +4 d (2027-01-08 UTC)" in text(await read(client, address))
+    assert "completed +4d (2027-01-08 UTC)" in text(await read(client, address))
 
 
 async def test_a_run_that_will_be_retried_shows_its_state(client, ran):

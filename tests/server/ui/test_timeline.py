@@ -11,6 +11,7 @@ import pytest
 
 from flowfabric import Fatal, FlowFabric, Task
 from flowfabric.codec import Encrypt
+from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.core.records import JournalRecord, kind_of
 from flowfabric.server import Role, ServerOptions, entry_for
 from tests.server.links import PUBLIC, held
@@ -152,9 +153,9 @@ async def test_a_wait_names_what_it_waits_for_and_keeps_its_length_once_it_is_ov
     await sim.advance(3_600)
     page = await visit(run)
     assert [(line.text, line.length) for line in page.lines[1:]] == [
-        ("Signal paid", "1 d"),
-        ("Approval Ship it? approved by ana", "10 min"),
-        ("Sleeping cooling off ends in 3 days", "1 h"),
+        ("Signal paid", "1d"),
+        ("Approval Ship it? approved by ana", "10m"),
+        ("Sleeping cooling off ends in 3 days", "1h"),
     ]
     assert 'Payload { "cents": 1 }' in (await visit(page["Signal"].select)).selection
 
@@ -171,11 +172,11 @@ async def test_concurrent_waits_keep_their_own_starts_and_timeouts(start, visit,
     run = await start(both)
     await sim.advance(7_200)
     page = await visit(run)
-    assert page["Waiting for the signal paid times out in 5 days"].length == "2 h"
-    assert page["Waiting for the signal packed no timeout"].length == "1 h"
+    assert page["Waiting for the signal paid times out in 5 days"].length == "2h"
+    assert page["Waiting for the signal packed no timeout"].length == "1h"
     await run.signal("paid")
     await sim.settle()
-    assert (await visit(run))["Signal paid"].length == "2 h"
+    assert (await visit(run))["Signal paid"].length == "2h"
 
 
 async def test_a_wait_that_was_cut_short_ends_when_that_happened(start, visit, sim):
@@ -194,13 +195,13 @@ async def test_a_wait_that_was_cut_short_ends_when_that_happened(start, visit, s
     await run.cancel("enough")
     await sim.advance(600)
     assert {line.text.strip(): line.length for line in (await visit(run)).lines[1:]} == {
-        "3 in parallel race": "1 min",
-        "Sleep lost cancelled": "1 min",
-        "Signal never ended without an answer": "1 min",
-        "Sleep won": "1 min",
-        "Sleep cut cancelled": "2 min",
-        "Signal late timed out": "3 min",
-        "Signal last ended without an answer": "4 min",
+        "3 in parallel race": "1m",
+        "Sleep lost cancelled": "1m",
+        "Signal never ended without an answer": "1m",
+        "Sleep won": "1m",
+        "Sleep cut cancelled": "2m",
+        "Signal late timed out": "3m",
+        "Signal last ended without an answer": "4m",
     }
 
 
@@ -246,7 +247,7 @@ async def test_a_failed_step_without_retries_has_its_real_length(start, visit, s
 
     line = (await visit(await start(pay)))["charge"]
     assert line.text == "charge failed · OSError: declined"
-    assert 30 <= float(line.length.split()[0]) * (1 if line.length.endswith("ms") else 1_000) < 5_000
+    assert 30 <= parse_duration_ms(line.length) < 5_000
 
 
 async def test_steps_of_one_name_have_their_own_logs_results_and_costs(start, visit, tick):
@@ -385,7 +386,7 @@ async def test_many_children_are_one_row_with_pages(ff, start, visit, sim, monke
     async for child in ff.runs(kind="pack", state="suspended"):
         await child.signal("go")
     await sim.advance(600)
-    assert (await visit(run))["Children pack × 25 1 failed"].length == "10 min"
+    assert (await visit(run))["Children pack × 25 1 failed"].length == "10m"
 
 
 # Long journals
@@ -421,7 +422,7 @@ async def test_repeated_steps_fold_and_only_a_few_are_loaded(long_run, visit, si
     page = await visit(long_run)
     assert [row[:15] for row in page.rows] == ["log in", "page … × 149", "page 70 failed ", "Sleep"]
     assert len(loaded) < 40
-    assert plain(re.search('<text class="break".*?</tspan>', page.markup)[0]) == "1 d"
+    assert plain(re.search('<text class="break".*?</tspan>', page.markup)[0]) == "1d"
     page = await visit((await visit(page["page …"].toggle)).link("Last"))
     assert page["page 149"]
     shared = re.sub(r"open=[\w-]+&", "", page["page 120"].select)

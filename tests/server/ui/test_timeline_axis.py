@@ -5,8 +5,10 @@ from itertools import combinations, pairwise
 
 import pytest
 
-from flowfabric.server.ui.formats import elapsed
+from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.core.instants import shown_duration
 from flowfabric.server.ui.timeline.axis import BREAKS_MAX, LABEL_GAPS, Axis
+from flowfabric.server.ui.timeline.page import offset_text
 from flowfabric.server.ui.timeline.spans import Activity, Span
 
 MINUTE, DAY = 60_000, 86_400_000
@@ -61,13 +63,18 @@ def test_no_span_is_wider_than_a_longer_one_and_labels_keep_their_distance():
 @pytest.mark.parametrize(
     ("length_ms", "text"),
     [
-        (999, "999 ms"),
-        (59_949, "59.9 s"),
-        (59_950, "1 min"),
-        (3_599_700, "1 h"),
-        (DAY - 1, "1 d"),
-        (1_500 * DAY, "1,500 d"),
+        (999, "999ms"),
+        (59_949, "59.9s"),
+        (60_000, "1m"),
+        (3_599_700, "1h"),
+        (DAY - 1, "1d"),
+        (1_500 * DAY, "1500d"),
     ],
 )
 def test_a_length_is_rounded_into_the_next_unit(length_ms, text):
-    assert elapsed(length_ms) == text
+    assert shown_duration(length_ms) == text
+
+
+@pytest.mark.parametrize("offset_ms", [0, 999, 1_000, 1_234, 59_999, 60_001, DAY - 1, 400 * DAY + 7])
+def test_an_offset_in_a_link_is_read_back_exactly(offset_ms):
+    assert parse_duration_ms(offset_text(offset_ms)) == offset_ms

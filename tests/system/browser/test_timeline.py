@@ -7,6 +7,7 @@ import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import expect
 
+from flowfabric.contracts.durations import parse_duration_ms
 from tests.server.shop import address_of, reach
 from tests.server.stories import SkippingClock, Stories
 from tests.system.browser.site import DESKTOP, PHONE, PICTURES, button, link
@@ -34,8 +35,7 @@ async def width_of(page, text):
 
 
 async def length_ms_of(page, text):
-    number, unit = (await row(page, text).locator(".number").inner_text()).split()
-    return float(number) * {"ms": 1, "s": 1_000}[unit]
+    return parse_duration_ms(await row(page, text).locator(".number").inner_text())
 
 
 @pytest.mark.parametrize(("viewport", "bars"), [(DESKTOP, 0.6), (PHONE, 0.99)], ids=["desk", "phone"])
@@ -46,7 +46,7 @@ async def test_the_timeline_has_the_full_width_and_a_labelled_axis(open_page, st
     assert axis["width"] > bars * head["width"]
     labels = page.locator(".tick:visible text")
     texts = await labels.all_text_contents()
-    assert (texts[0], len(texts) > 2, all(re.fullmatch(r"[\d.]+ m?s", text) for text in texts[1:])) == (
+    assert (texts[0], len(texts) > 2, all(re.fullmatch(r"[\d.]+m?s", text) for text in texts[1:])) == (
         "0",
         True,
         True,
@@ -57,7 +57,7 @@ async def test_the_timeline_has_the_full_width_and_a_labelled_axis(open_page, st
 
 async def test_lengths_are_proportional_and_a_long_wait_is_cut_by_a_break_with_its_length(open_page, stories):
     page = await open_page(address_of(await stories.shipped_order()))
-    assert await page.locator(".break tspan:first-child").all_text_contents() == ["3 d 2 h", "47 min", "1 d"]
+    assert await page.locator(".break tspan:first-child").all_text_contents() == ["3d 2h", "47m", "1d"]
     steps = ("reserve stock", "send invoice", "book payment")
     scales = [await width_of(page, name) / await length_ms_of(page, name) for name in steps]
     assert scales == pytest.approx([scales[0]] * 3, rel=0.05)
@@ -145,8 +145,8 @@ async def test_lease_events_are_folded_away_and_times_count_from_the_start(open_
     page = await open_page(address_of(await stories.shipped_order()))
     events = page.locator("#events li:visible")
     assert not any("lease" in text for text in await events.all_inner_texts())
-    await expect(events.first).to_contain_text("created +0 ms")
-    await expect(events.filter(has_text="signal paid")).to_contain_text("+3 d 2 h")
+    await expect(events.first).to_contain_text("created +0ms")
+    await expect(events.filter(has_text="signal paid")).to_contain_text("+3d 2h")
     await page.locator("#leases summary").click()
     await expect(events.filter(has_text="lease acquired")).to_have_count(3)
 

@@ -8,7 +8,6 @@ from flowfabric.cli.output import print_result, printable, table
 from flowfabric.cli.session import open_engine
 from flowfabric.cli.verbs.lists import filter_of
 from flowfabric.client.bulk import sum_costs
-from flowfabric.contracts.durations import UNITS_MS
 from flowfabric.contracts.spending import CostsPage
 from flowfabric.contracts.tallies import KindFigures, ListKindsArgs, Percentiles
 from flowfabric.core.instants import shown_duration, shown_time
@@ -44,13 +43,7 @@ def _cells(figures: KindFigures) -> list[object]:
 def _pair(percentiles: Percentiles) -> str:
     if percentiles.p50 is None or percentiles.p95 is None:
         return "-"
-    return f"{_duration(percentiles.p50)} / {_duration(percentiles.p95)}"
-
-
-def _duration(length_ms: int) -> str:
-    """Format a duration, with a decimal below one minute, where whole seconds are too coarse."""
-    is_seconds = UNITS_MS["s"] <= length_ms < UNITS_MS["m"]
-    return f"{length_ms / 1_000:.1f}s" if is_seconds else shown_duration(length_ms)
+    return f"{shown_duration(percentiles.p50)} / {shown_duration(percentiles.p95)}"
 
 
 async def show_costs(arguments: Namespace) -> int:

@@ -11,8 +11,8 @@ from html import escape
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.limits import DAY_MS
-from flowfabric.core.instants import moment_of
-from flowfabric.server.ui.formats import duration, number
+from flowfabric.core.instants import moment_of, shown_duration
+from flowfabric.server.ui.formats import number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -75,7 +75,7 @@ class Chart(NamedTuple):
     def interval(self) -> str:
         """The length of one bar, in words."""
         words = {MINUTE_MS: "minute", 60 * MINUTE_MS: "hour", DAY_MS: "day"}
-        return words.get(self.interval_ms) or duration(self.interval_ms)
+        return words.get(self.interval_ms) or shown_duration(self.interval_ms)
 
     def time_of(self, position: int) -> int:
         """Return the start of a bar, which its labels have in ``data-bar`` for ``zone.js``."""

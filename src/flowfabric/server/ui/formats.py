@@ -10,7 +10,7 @@ import msgspec
 
 from flowfabric.contracts.counts import CappedCount
 from flowfabric.contracts.schedules import ScheduleTiming
-from flowfabric.core.instants import moment_of
+from flowfabric.core.instants import moment_of, shown_duration
 from flowfabric.core.payloads.coded_payloads import describe
 from flowfabric.util.json_text import exact_text, indented, parse_exact
 
@@ -25,7 +25,6 @@ SPANS: Final = {
     "30d": "30 days",
 }
 _FIELD_WORDS: Final = {"kind": "handler", "executions": "runs", "open": "unfinished"}
-_UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"))
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*")|([:,])\s*|(\[\]|\{\})|[{}\[\]"]')
 _JSON_START: Final = re.compile(r'\s*(?:["{\[]|null\Z)')
 _UUID: Final = "[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -103,35 +102,6 @@ def amounts(spent: dict[str, int]) -> str:
     return ", ".join(f"{amount:,} {dimension}" for dimension, amount in spent.items())
 
 
-def duration(length_ms: int) -> str:
-    """Format a duration in the largest unit that fits into it at least twice.
-
-    >>> duration(90), duration(1_500), duration(90_000), duration(7_300_000)
-    ('90 ms', '1.5 s', '90 s', '2 h')
-    """
-    if length_ms < 1_000:  # noqa: PLR2004 - a second
-        return f"{max(0, length_ms)} ms"
-    return f"{length_ms / 1_000:.1f} s" if length_ms < 10_000 else _whole_units(length_ms)  # noqa: PLR2004 - 10 s
-
-
-def elapsed(length_ms: int, units: int = 2) -> str:
-    """Format a duration in its largest units. Seconds have decimals if there is room for them.
-
-    >>> elapsed(90), elapsed(1_500), elapsed(90_000), elapsed(266_400_092), elapsed(3_723_400, 4)
-    ('90 ms', '1.5 s', '1 min 30 s', '3 d 2 h', '1 h 2 min 3 s')
-    """
-    if length_ms < 1_000:  # noqa: PLR2004 - a second
-        return f"{max(0, length_ms)} ms"
-    if length_ms < 59_950:  # noqa: PLR2004 - rounds to less than a minute
-        return f"{length_ms / 1_000:.{units + 1}g} s"
-    shown = [pair for pair in _UNITS if pair[0] <= max(length_ms, 60_000)][:units]
-    rest, parts = round(length_ms / shown[-1][0]) * shown[-1][0], []
-    for size, unit in _UNITS:
-        count, rest = divmod(rest, size)
-        parts += [f"{count:,} {unit}"] if count else []
-    return " ".join(parts)
-
-
 def stressed(sentence: str, names: Sequence[str]) -> list[tuple[str, str]]:
     """Split an explanation into texts, each with the quoted name that follows it, without the quotes."""
     quoted = {repr(name): name for name in sorted(names, key=len, reverse=True)}
@@ -141,8 +111,8 @@ def stressed(sentence: str, names: Sequence[str]) -> list[tuple[str, str]]:
 
 def relative(at: int, now: int) -> str:
     """Format a time relative to ``now``. ``page.js`` uses the same wording when it refreshes the text."""
-    length = _whole_units(abs(at - now))
-    return "now" if length == "0 s" else f"in {length}" if at > now else f"{length} ago"
+    length = shown_duration(abs(at - now), 1)
+    return "now" if length.endswith("ms") else f"in {length}" if at > now else f"{length} ago"
 
 
 def wall_time(at: int, zone: str) -> str:
@@ -224,8 +194,3 @@ def remarks(answer: str) -> str:
     return " · ".join(
         f"“{value}”" if name == "comment" else f"{name} {value}" for name, value in fields.items()
     )
-
-
-def _whole_units(length_ms: int) -> str:
-    size, unit = next((pair for pair in _UNITS if length_ms >= 2 * pair[0]), _UNITS[-1])
-    return f"{length_ms // size} {unit}"

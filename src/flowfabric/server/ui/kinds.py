@@ -13,11 +13,10 @@ from flowfabric.contracts.tallies import (
     ReadKindHistoryArgs,
 )
 from flowfabric.core.indexes import CREATED, DECLARATIONS, KINDS, SEPARATOR, kind_scope
-from flowfabric.core.instants import moment_of
+from flowfabric.core.instants import moment_of, shown_duration
 from flowfabric.engine.operations.lists import load_outlines, members, namespaces_in
 from flowfabric.server.routes.views import convert_fields
 from flowfabric.server.ui.charts import Bars, Chart, Panel, outcome_panels
-from flowfabric.server.ui.formats import duration
 from flowfabric.server.ui.request import PageRequest
 from flowfabric.server.ui.routing import Context, page
 
@@ -129,7 +128,7 @@ def _chart(history: KindHistory, kind: str | None) -> Chart | None:
     panels = outcome_panels(Bars(failed, completed))
     if kind is not None:
         running = [one or 0 for one in history.running_p95_ms]
-        panels.append(Panel("Running p95", running, shown=duration, is_summed=False))
+        panels.append(Panel("Running p95", running, shown=shown_duration, is_summed=False))
     return Chart(history.intervals.since, history.intervals.interval_ms, panels)
 
 

@@ -18,7 +18,7 @@ from starlette.responses import RedirectResponse, Response
 from flowfabric.contracts.filters import parse_since
 from flowfabric.contracts.ids import parse_uuid, short_execution_id
 from flowfabric.contracts.reads import ListLanesArgs
-from flowfabric.core.instants import shown_time
+from flowfabric.core.instants import shown_duration, shown_time
 from flowfabric.engine.ids import new_uuid4
 from flowfabric.engine.layers import operation_name
 from flowfabric.server.parameters import read_form
@@ -272,7 +272,7 @@ def _templates() -> jinja2.Environment:
     )
     functions = inspect.getmembers(formats, inspect.isfunction)
     templates.filters.update(functions, short=short_execution_id)
-    templates.filters.update(utc=shown_time, zoned=zoned, zoned_phrase=zoned_phrase)
+    templates.filters.update(duration=shown_duration, utc=shown_time, zoned=zoned, zoned_phrase=zoned_phrase)
     templates.globals.update(new_id=new_uuid4, SPANS=formats.SPANS, shown_tags=shown_tags, with_tag=with_tag)
     templates.globals.update(VERSION=installed_version(), STORE_FORMAT=STORE_FORMAT)
     templates.filters.update(notice=notice_of, sentences=sentences)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 from flowfabric.handlers.exceptions import Retry
 from flowfabric.task.journal.failures import leaves
+from flowfabric.util.retry_after import retry_after_ms
 
 HINT_MS_MAX: Final = 30 * 24 * 3_600_000
 """The longest retry delay that an error may request."""
@@ -41,21 +42,9 @@ def hint_ms(error: BaseException, now: int) -> int | None:
         with suppress(Exception):
             headers = source.response.headers  # type: ignore[union-attr]
             text = str(next(value for name, value in headers.items() if name.lower() == "retry-after"))
-            return _retry_after_ms(text, now)
+            if (delay_ms := retry_after_ms(text, now)) is not None:
+                return _bounded(delay_ms)
     return None
-
-
-def _retry_after_ms(text: str, now: int) -> int | None:
-    """Parse a ``Retry-After`` header, which holds seconds or an HTTP date, into a delay."""
-    try:
-        seconds = float(text)
-    except ValueError:
-        # `email.utils` is imported here because it is slow to import and rarely needed.
-        from email.utils import parsedate_to_datetime  # noqa: PLC0415
-
-        moment = parsedate_to_datetime(text)
-        return _bounded(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000 - now)
-    return _bounded(seconds * 1_000) if 0 <= seconds < math.inf else None
 
 
 def _bounded(wait_ms: float) -> int:

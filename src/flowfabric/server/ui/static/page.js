@@ -148,8 +148,8 @@ function listen(address, idleStatus = "") {
 function ageTimes() {
   for (const time of all("time[data-at]")) {
     const ahead = (time.dataset.at - Date.now() - clockOffset) / 1000, seconds = Math.abs(ahead);
-    const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
-    const length = `${Math.floor(seconds / size)} ${unit}`;
+    const [size, unit] = [[86400, "d"], [3600, "h"], [60, "m"]].find(([size]) => seconds >= 1.9 * size) ?? [1, "s"];
+    const length = `${Math.round(seconds / size)}${unit}`;
     time.textContent = seconds < 1 ? "now" : ahead > 0 ? `in ${length}` : `${length} ago`;
   }
 }

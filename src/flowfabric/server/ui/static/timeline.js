@@ -19,7 +19,7 @@ function offsetAt(x) {
   return times[next - 1] + part * (times[next] - times[next - 1]);
 }
 
-// The notation matches offset_text() on the server.
+// The server reads this with parse_duration_ms().
 function offsetText(offset) {
   const counts = UNITS.map(([unit, size], index) => [Math.floor((offset % (UNITS[index - 1]?.[1] ?? Infinity)) / size), unit]);
   return counts.filter(([count]) => count).flat().join("") || "0s";

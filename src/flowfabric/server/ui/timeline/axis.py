@@ -10,7 +10,7 @@ from collections import Counter
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from flowfabric.server.ui.formats import elapsed
+from flowfabric.core.instants import shown_duration
 from flowfabric.server.ui.timeline.spans import Activity, Span
 
 if TYPE_CHECKING:
@@ -135,10 +135,12 @@ class Axis:
         for first, last in zip(self.times[::2], self.times[1::2], strict=True):
             offset = first - self.origin
             yield Tick(
-                round(self.position(first), 2), f"at {elapsed(offset)}" if offset else "0", is_origin=True
+                round(self.position(first), 2),
+                f"at {shown_duration(offset)}" if offset else "0",
+                is_origin=True,
             )
             for at in range(first + step, last + 1, step):
-                label = f"{'+' if offset else ''}{elapsed(at - first)}"
+                label = f"{'+' if offset else ''}{shown_duration(at - first)}"
                 yield Tick(round(self.position(at), 2), label, is_origin=False)
 
 

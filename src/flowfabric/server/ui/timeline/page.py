@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.durations import parse_duration_ms
+from flowfabric.core.instants import shown_duration
 from flowfabric.engine.operations.lists import require_execution
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.timeline.axis import Axis
@@ -121,13 +122,9 @@ def offset_text(offset_ms: int) -> str:
     """Format an offset exactly, in the notation of the fields for the time range.
 
     >>> offset_text(0), offset_text(250), offset_text(266_400_092)
-    ('0s', '250ms', '3d2h92ms')
+    ('0ms', '250ms', '3d2h92ms')
     """
-    rest, text = max(0, offset_ms), ""
-    for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)):
-        count, rest = divmod(rest, size)
-        text += f"{count}{unit}" if count else ""
-    return text or "0s"
+    return shown_duration(offset_ms, 5).replace(" ", "")
 
 
 def _range(request: PageRequest) -> tuple[int | None, int | None, str]:
