@@ -18,6 +18,7 @@ from flowfabric.engine.ids import new_uuid4
 from flowfabric.errors import ExecutionNotEligible
 from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.server.auth import Role, entry_for
+from flowfabric.server.ui.assets import asset_path
 from flowfabric.server.ui.routing import ROUTES
 from flowfabric.stores.urls import store_for
 from tests.server.live import Follower
@@ -468,7 +469,8 @@ async def test_signals_that_were_never_read_are_named(client, shop):
 
 def follow(service, client, page):
     [stream] = addresses(page, "data-live")
-    return Follower(service, stream, {"Cookie": f"flowfabric_session={client.cookies['flowfabric_session']}"})
+    cookie = f"flowfabric_session={client.cookies['flowfabric_session']}"
+    return Follower(service, stream, {"Cookie": cookie, "Accept-Encoding": "gzip"})
 
 
 @pytest.mark.parametrize(
@@ -504,3 +506,20 @@ async def test_a_stream_tells_of_changes_since_the_page_in_its_namespace_only(
     async with follow(service, client, page) as reader:
         first = [await reader.next() for _ in range(2)]
     assert [told.name for told in first if told.name] == messages
+
+
+@pytest.mark.parametrize(
+    ("address", "caching"),
+    [("/ui/", "no-store"), (f"/ui/{asset_path('page.js')}", "max-age=31536000, immutable")],
+)
+@pytest.mark.parametrize("accepted", ["gzip", "identity"])
+async def test_pages_and_assets_are_compressed_on_request(client, address, caching, accepted):
+    response = await client.get(address, headers={"Accept-Encoding": accepted})
+    assert response.headers.get("content-encoding", "identity") == accepted
+    assert (response.headers["vary"], response.headers["cache-control"]) == ("Accept-Encoding", caching)
+    assert int(response.headers["content-length"]) == response.num_bytes_downloaded
+
+
+async def test_an_export_is_not_compressed(client):
+    response = await client.get("/ui/export?format=csv", headers={"Accept-Encoding": "gzip"})
+    assert (response.status_code, "content-encoding" in response.headers) == (200, False)

@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from starlette.middleware.exceptions import ExceptionMiddleware
+from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route as StarletteRoute
 from starlette.routing import Router
@@ -60,7 +61,7 @@ class WebPage:
         return ExceptionMiddleware(Router(routes, redirect_slashes=False))
 
     def _starlette_route(self, row: Route) -> StarletteRoute:
-        async def endpoint(http: Request) -> Response:
+        async def endpoint(http: Request) -> ASGIApp:
             http.scope[TEMPLATE] = row.template
             request = PageRequest(http, row, self._service, NOBODY)
             try:
@@ -71,7 +72,10 @@ class WebPage:
                     problem = f"{problem} {await retention_sentence(request)}".strip()
                 response = request.render("error", status, status=status, problem=problem)
             response.headers.update({"Content-Security-Policy": CONTENT_SECURITY_POLICY, **NO_STORE})
-            return response
+            # A compressor may hold back a live stream's events, or the last line of a failed export.
+            return (
+                GZipMiddleware(response, compresslevel=6) if response.media_type == "text/html" else response
+            )
 
         return StarletteRoute(row.path, endpoint, methods=[row.method])
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import gzip
 import hashlib
 from functools import cache
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
 
+from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import Response
 
 if TYPE_CHECKING:
     from starlette.requests import Request
+    from starlette.types import ASGIApp
 
 ASSETS: Final = {
     "icon.svg": "image/svg+xml",
@@ -33,7 +34,7 @@ def asset_path(name: str) -> str:
     return f"static/{name}?v={hashlib.sha256(_content(name)).hexdigest()[:8]}"
 
 
-async def serve_asset(request: Request) -> Response:
+async def serve_asset(request: Request) -> ASGIApp:
     """Serve a static file.
 
     If the URL has the content hash of another release, as can happen during a deployment, the browser is
@@ -42,18 +43,9 @@ async def serve_asset(request: Request) -> Response:
     name = request.path_params["name"]
     if name not in ASSETS:
         return Response(status_code=404)
-    response = compressed(request, _content(name), ASSETS[name])
     is_current = asset_path(name).endswith(f"?v={request.query_params.get('v')}")
-    response.headers["Cache-Control"] = "max-age=31536000, immutable" if is_current else "no-store"
-    return response
-
-
-def compressed(request: Request, content: bytes, media_type: str, status: int = 200) -> Response:
-    """Return a response, compressed with gzip if the browser accepts that."""
-    headers = {"Vary": "Accept-Encoding"}
-    if "gzip" in request.headers.get("accept-encoding", ""):
-        content, headers["Content-Encoding"] = gzip.compress(content, 6), "gzip"
-    return Response(content, status, headers, media_type)
+    headers = {"Cache-Control": "max-age=31536000, immutable" if is_current else "no-store"}
+    return GZipMiddleware(Response(_content(name), headers=headers, media_type=ASSETS[name]), compresslevel=6)
 
 
 @cache

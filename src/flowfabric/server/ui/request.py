@@ -26,7 +26,7 @@ from flowfabric.server.permissions import roles_for
 from flowfabric.server.problems import refused
 from flowfabric.server.request import ApiRequest
 from flowfabric.server.ui import formats
-from flowfabric.server.ui.assets import asset_path, compressed
+from flowfabric.server.ui.assets import asset_path
 from flowfabric.server.ui.held_back_notice import notice_of, sentences
 from flowfabric.server.ui.tags import shown_tags, with_tag
 from flowfabric.server.ui.times import zoned, zoned_phrase
@@ -224,7 +224,7 @@ class PageRequest(ApiRequest):
             .get_template(f"{template}.html")
             .render(request=self, asset=self.asset, flash=flash, **context)
         )
-        response = compressed(self.http, html.encode(errors="replace"), "text/html", status)
+        response = Response(html.encode(errors="replace"), status, media_type="text/html")
         if flash is not None:
             self.set_cookie(response, FLASH_COOKIE, "", 0)
         return response
