@@ -9,7 +9,7 @@ from flowfabric.contracts.reads import (
     ReadTotalAttemptCountArgs,
     ResolveExecutionFlowIdArgs,
 )
-from flowfabric.core.rules.compat.executions import core_fields
+from flowfabric.core.rules.contracts_only.executions import core_fields
 from tests.core import requests
 from tests.core.harness import INSTANCE, NAMESPACE, START_MS, TTL_MS, WORKER, new_execution_id
 

@@ -1,4 +1,4 @@
-"""Compatibility rules that read single fields of an execution, or tag, block or expire it."""
+"""Rules that read single fields of an execution, or tag, block or expire it."""
 
 from __future__ import annotations
 

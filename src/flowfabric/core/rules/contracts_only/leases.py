@@ -1,4 +1,4 @@
-"""Compatibility rules that claim a specific execution, usually one that a claim grant has reserved.
+"""Rules that claim a specific execution, usually one that a claim grant has reserved.
 
 Workers use ``leases.claim`` instead.
 """

@@ -1,4 +1,4 @@
-"""Compatibility rules that report usage, read a budget and rotate the signing key."""
+"""Rules that report usage, read a budget and rotate the signing key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compatibility rules that get or set one flow tag, or manually resolve a finished member's edges."""
+"""Rules that get or set one flow tag, or manually resolve a finished member's edges."""
 
 from __future__ import annotations
 
