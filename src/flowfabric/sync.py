@@ -27,8 +27,8 @@ from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.client.sync.schedules import Schedule
 from flowfabric.client.transactions import SyncTransaction
 from flowfabric.errors import FlowFabricError, UnusableConnection
+from flowfabric.frameworks.django import task_backend_of
 from flowfabric.util.arguments import require_one_input
-from flowfabric.util.django_support import task_backend_of
 from flowfabric.util.stop_signals import StopSignals
 from flowfabric.worker.shutdown import SIGNALS
 

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.cli.output import print_note
-from flowfabric.util.flask_contexts import branch_in_app_context, flask_app
+from flowfabric.frameworks.flask_contexts import branch_in_app_context, flask_app
 from flowfabric.worker.runs.dependencies import Providers
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric.cli import main
 from flowfabric.cli.exits import REFUSED
+from flowfabric.frameworks.django import load_django_project
 from flowfabric.util import platform
-from flowfabric.util.django_support import load_django_project
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

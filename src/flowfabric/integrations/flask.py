@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from flask import Flask
 
+from flowfabric.frameworks.flask_contexts import flask_app
+from flowfabric.frameworks.flask_sessions import own_app_context, watch_sessions
 from flowfabric.handlers.dependencies import Depends, app_dependencies
 from flowfabric.sync import FlowFabric
-from flowfabric.util.flask_contexts import flask_app
-from flowfabric.util.flask_sessions import own_app_context, watch_sessions
 
 __all__ = ["init_app"]
 

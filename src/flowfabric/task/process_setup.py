@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from flowfabric.util.django_support import live_settings, set_up_like_worker
+from flowfabric.frameworks.django import live_settings, set_up_like_worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -30,6 +30,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 
 from flowfabric.codec import Unencodable
 from flowfabric.contracts.journal import ProcessUsage
+from flowfabric.frameworks import django
+from flowfabric.frameworks.sentry import fork_scopes
 from flowfabric.handlers.interactive import has_prompt
 from flowfabric.observability.process_logs import LogContext, SentRecord
 from flowfabric.reruns.sync.contexts import isolated_context
@@ -45,9 +47,8 @@ from flowfabric.task.stored_errors.exceptions import (
     failure_of,
     summary,
 )
-from flowfabric.util import django_support, platform
+from flowfabric.util import platform
 from flowfabric.util.forks import close_in_children, default_signals_in_children
-from flowfabric.util.sentry_scopes import fork_scopes
 
 if TYPE_CHECKING:
     from logging import LogRecord
@@ -128,7 +129,7 @@ class ProcessPool:
             "a function that runs in a process must be defined at the top of a module, "
             "and its arguments must be picklable",
         )
-        locale = django_support.active_locale()
+        locale = django.active_locale()
         call_context = bytes(
             ForkingPickler.dumps((LogContext.current(), in_trace, carried, locale, step_key))
         )
@@ -334,17 +335,17 @@ def _answer(
                 fork_scopes()
                 logs, in_trace, carried, locale, PoolCall.step_key = ForkingPickler.loads(call_context)
                 PoolCall.is_running = True
-                django_support.activate_locale(locale)
+                django.activate_locale(locale)
                 stack.enter_context(in_trace())
                 for sent in carried:
                     sent.set()
             finally:
                 pipe.send(None)
             with logs.applied(send_record):
-                stack.callback(django_support.close_connections)
+                stack.callback(django.close_connections)
                 value = function()
                 if inspect.iscoroutine(value):
-                    stack.callback(django_support.close_async_connections)
+                    stack.callback(django.close_async_connections)
                     value = asyncio.run(value)
             rule = "the result of a process must be picklable"
             outcome = _dumps((_usage(began_s), value, None), rule)

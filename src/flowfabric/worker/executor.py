@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from flowfabric.engine.outages import current_guard
-from flowfabric.util.sentry_scopes import current_scopes, use_scopes
+from flowfabric.frameworks.sentry import current_scopes, use_scopes
 from flowfabric.util.threads import ThreadPool
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code

@@ -25,6 +25,7 @@ from flowfabric.cli.telemetry import exposing, make_metrics, make_tracing
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
 from flowfabric.errors import InvalidInput
+from flowfabric.frameworks.django import load_django_project
 from flowfabric.observability.logs import configure_logging, remove_djangos_console
 from flowfabric.settings import COMMON, WORKER
 from flowfabric.stores.base import Durability
@@ -32,7 +33,6 @@ from flowfabric.stores.urls import address_of
 from flowfabric.sync import FlowFabric as SyncFlowFabric
 from flowfabric.sync import async_app_of
 from flowfabric.task.process_setup import preparing
-from flowfabric.util.django_support import load_django_project
 from flowfabric.worker.executor import THREAD_PREFIX, RunExecutor
 
 if TYPE_CHECKING:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from celery import exceptions, states
 
+from flowfabric.frameworks.django import call_and_close
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.internals import Delivery, Traced
 from flowfabric.integrations.celery.lifecycle import InProcess
@@ -22,7 +23,6 @@ from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.process_setup import PoolCall
 from flowfabric.task.processes import ProcessPool, copy_by_pickle
 from flowfabric.util import platform
-from flowfabric.util.django_support import call_and_close
 from flowfabric.util.threads import ThreadPool
 from flowfabric.worker.executor import THREAD_PREFIX, THREADS_PER_RUN
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 
 from flowfabric.engine.event_loop import running_loop
+from flowfabric.frameworks.django import call_and_close
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.attachment import find_attachment
 from flowfabric.integrations.celery.store_calls import waiting_loop
-from flowfabric.util.django_support import call_and_close
 
 if TYPE_CHECKING:
     from flowfabric.integrations.celery.attachment import Attachment

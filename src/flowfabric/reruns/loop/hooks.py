@@ -27,11 +27,11 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from flowfabric.frameworks.django import call_and_close, refresh_shared_connections
 from flowfabric.reruns.branches import active_branch, current_gate
 from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.loop.future_sets import set_in_order
 from flowfabric.reruns.loop.task_factory import BranchTaskFactory
-from flowfabric.util.django_support import call_and_close, refresh_shared_connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable

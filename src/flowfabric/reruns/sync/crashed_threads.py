@@ -9,7 +9,7 @@ import traceback
 from contextlib import suppress
 from typing import Any
 
-from flowfabric.util.django_support import is_django_ready
+from flowfabric.frameworks.django import is_django_ready
 
 
 def freeze_thread() -> None:

@@ -17,8 +17,8 @@ from contextlib import suppress
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from flowfabric.frameworks.django import is_django_ready
 from flowfabric.reruns.branches import active_branch
-from flowfabric.util.django_support import is_django_ready
 
 if TYPE_CHECKING:
     from queue import SimpleQueue

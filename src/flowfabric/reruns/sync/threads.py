@@ -16,13 +16,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from flowfabric.errors import InvalidInput
-from flowfabric.reruns.awaits import Join, ThreadWatch
-from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
-from flowfabric.reruns.calls import current_call
-from flowfabric.reruns.sync.contexts import Changes, ContextMirror, isolated_context
-from flowfabric.reruns.sync.crashed_threads import drop_connections
-from flowfabric.reruns.sync.django_pools import held_pools, wait_holding
-from flowfabric.util.django_support import (
+from flowfabric.frameworks.django import (
     Locale,
     activate_locale,
     active_locale,
@@ -31,6 +25,12 @@ from flowfabric.util.django_support import (
     close_connections,
     database_in_atomic_block,
 )
+from flowfabric.reruns.awaits import Join, ThreadWatch
+from flowfabric.reruns.branches import UNORDERED, Branch, BranchCoroutine, active_branch, current_branch
+from flowfabric.reruns.calls import current_call
+from flowfabric.reruns.sync.contexts import Changes, ContextMirror, isolated_context
+from flowfabric.reruns.sync.crashed_threads import drop_connections
+from flowfabric.reruns.sync.django_pools import held_pools, wait_holding
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine

@@ -34,6 +34,7 @@ from flowfabric.contracts.journal import (
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescape
 from flowfabric.core.policies import may_retry, retry_delay_ms
+from flowfabric.frameworks.flask_contexts import FLASK, step_in_app_context
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
 from flowfabric.reruns.awaits import Join
@@ -53,7 +54,6 @@ from flowfabric.task.journal.step_timeouts import StepTimeout, timer_key
 from flowfabric.task.journal.step_values import coded_step_bytes
 from flowfabric.task.leases.shields import CHECK_S
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of, summary
-from flowfabric.util.flask_contexts import FLASK, step_in_app_context
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 

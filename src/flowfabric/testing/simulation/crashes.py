@@ -16,10 +16,10 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.frameworks.django import close_connections, is_django_ready
 from flowfabric.reruns.branches import BranchingRun, CoroutineWrapper, active_branch
 from flowfabric.reruns.loop.task_factory import new_task
 from flowfabric.reruns.sync.crashed_threads import own_connections
-from flowfabric.util.django_support import close_connections, is_django_ready
 from flowfabric.worker.isolation import isolation_here
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from flowfabric.contracts.journal import CachedEntry
 from flowfabric.contracts.limits import CONFIRMED_ENTRIES_MAX
 from flowfabric.engine.outages import current_guard
+from flowfabric.frameworks.sentry import current_scopes, use_scopes
 from flowfabric.task.residence import PausedRun, release_journal
-from flowfabric.util.sentry_scopes import current_scopes, use_scopes
 from flowfabric.worker.runs.journals import JournalCopy, size_of
 from flowfabric.worker.runs.outcomes import Outcome, Released
 

@@ -18,6 +18,7 @@ from flowfabric.contracts.journal import JournalEntry
 from flowfabric.contracts.rollback import BeginRollbackArgs
 from flowfabric.core.rules.shared.transitions import SUSPECT_LOSSES
 from flowfabric.engine.outages import current_guard
+from flowfabric.frameworks.sentry import SENTRY, fork_scopes
 from flowfabric.handlers.carried import CarriedVariables
 from flowfabric.observability.log_policy import LogPolicy
 from flowfabric.observability.logs import bind
@@ -27,7 +28,6 @@ from flowfabric.task.journal.deployment import StepTracing
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.leases.lease import Lease
 from flowfabric.task.matching.leftovers.rehearsal import Rehearsal
-from flowfabric.util.sentry_scopes import SENTRY, fork_scopes
 from flowfabric.util.user_warnings import current_log, origin, warn
 from flowfabric.util.warning_codes import Code
 from flowfabric.worker.isolation import GIVEN_BACK_MS, isolation_here

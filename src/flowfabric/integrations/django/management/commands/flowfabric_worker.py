@@ -9,8 +9,8 @@ from django.core.management import BaseCommand, CommandError
 from flowfabric.cli.hash_seed import HashSeedAdoption
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import FlowFabricError
+from flowfabric.frameworks.django import load_django_project
 from flowfabric.integrations.django.backend import FlowFabricBackend
-from flowfabric.util.django_support import load_django_project
 
 if django.VERSION >= (6, 0):
     from django.tasks import task_backends

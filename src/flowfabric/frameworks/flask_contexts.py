@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from flowfabric.util.flask_sessions import own_app_context, warn_of_held_connection
+from flowfabric.frameworks.flask_sessions import own_app_context, warn_of_held_connection
 
 if TYPE_CHECKING:
     from flask import Flask
