@@ -26,7 +26,7 @@ from flowfabric.task.calls.declared_steps import DeclaredStep, require_fit
 from flowfabric.task.journal.step_options import NO_OPTIONS, step_options
 from flowfabric.task.leases.engine import LeasedEngine
 from flowfabric.task.process_setup import PoolCall
-from flowfabric.task.step_declarations import ATTRIBUTE, Declaration, declaration_of, declared_call
+from flowfabric.task.step_definitions import ATTRIBUTE, StepDefinition, declared_call, definition_of
 from flowfabric.task.sync import run_declared
 from flowfabric.task.task import start_declared
 from flowfabric.util.arguments import refusal
@@ -98,10 +98,10 @@ def step(
         # No `async def`, because a step takes its place in the journal when it is called.
         @functools.wraps(function)
         def declared(*args: Any, **kwargs: Any) -> Any:
-            return _call(declaration, args, kwargs)
+            return _call(definition, args, kwargs)
 
         own_name, is_async = _name_of(function, name), inspect.iscoroutinefunction(function)
-        declaration = Declaration(
+        definition = StepDefinition(
             declared=declared,
             function=function,
             name=own_name,
@@ -111,10 +111,10 @@ def step(
             is_method=_is_method(function),
         )
         if undo is not None:
-            _check_undo(declaration)
+            _check_undo(definition)
         if is_async:
             _mark_as_coroutine_function(declared)
-        setattr(declared, ATTRIBUTE, declaration)
+        setattr(declared, ATTRIBUTE, definition)
         return declared
 
     return declare if function is None else declare(function)
@@ -156,7 +156,7 @@ def _name_of(function: Any, name: str | None) -> str:
         raise TypeError('This function has no name, so its step needs one: step(name="charge")(function).')
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{name} is a generator, whose items cannot be recorded. Return a list instead.")
-    if declaration_of(function) is not None:
+    if definition_of(function) is not None:
         raise TypeError(f"{name} is a step already. To declare another one, use its attribute __wrapped__.")
     return name
 
@@ -175,16 +175,16 @@ def _is_method(function: Callable[..., Any]) -> bool:
     return is_in_class and any(one.name in ("self", "cls") for one in _parameters_of(function)[:1])
 
 
-def _check_undo(declaration: Declaration) -> None:
+def _check_undo(definition: StepDefinition) -> None:
     """Raise ``TypeError`` unless ``undo`` accepts the step's longest call, and its shortest."""
-    parameters = _parameters_of(declaration.function)
+    parameters = _parameters_of(definition.function)
     named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
     if len(named) < len(parameters):
         return  # Only its calls show which arguments it gets, and each is checked too.
     for given in (named, [one for one in named if one.default is one.empty]):
         args = tuple(None for one in given if one.kind is not one.KEYWORD_ONLY)
         kwargs = {one.name: None for one in given if one.kind is one.KEYWORD_ONLY}
-        require_fit(declaration.name, declaration.undo, args, kwargs)
+        require_fit(definition.name, definition.undo, args, kwargs)
 
 
 def _mark_as_coroutine_function(function: Any) -> None:
@@ -199,39 +199,39 @@ def _mark_as_coroutine_function(function: Any) -> None:
 # Calling
 
 
-def _call(declaration: Declaration, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _call(definition: StepDefinition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Call a declared step directly: as a step in a handler, and as a plain function outside any run."""
-    name, branch = declaration.name, _current_branch()
+    name, branch = definition.name, _current_branch()
     if branch is None:
         if not are_steps_plain.get():
-            _require_no_run(declaration)
-        function = functools.partial(declaration.current_function(), *args, **kwargs)
-        return _await_plain(function) if declaration.is_async else _call_plain(function)
+            _require_no_run(definition)
+        function = functools.partial(definition.current_function(), *args, **kwargs)
+        return _await_plain(function) if definition.is_async else _call_plain(function)
     if branch.run.runtime is None:
-        _refuse(declaration, "a handler without the parameter `task`", "Add that parameter")
+        _refuse(definition, "a handler without the parameter `task`", "Add that parameter")
     runtime: Runtime | None = branch.run.runtime()
     if runtime is None:
         raise LeaseLostInterrupt("this call was made after the handler had ended")
     assert runtime.handler is not None
-    declared = declared_call(functools.partial(declaration.declared, *args, **kwargs), NO_OPTIONS)
+    declared = declared_call(functools.partial(definition.declared, *args, **kwargs), NO_OPTIONS)
     assert declared is not None
 
     is_in_loop, is_handler_async = running_loop() is runtime.run.loop, runtime.handler.is_async
-    if declaration.is_async and is_in_loop:
+    if definition.is_async and is_in_loop:
         return start_declared(runtime, name, declared)
-    if declaration.is_async and is_handler_async and branch.is_in_step:
+    if definition.is_async and is_handler_async and branch.is_in_step:
         # A step's lambda may run in a thread, and return the coroutine to the event loop.
-        return _await_in_own_loop(runtime, declaration, DeclaredStep(runtime, name, declared))
+        return _await_in_own_loop(runtime, definition, DeclaredStep(runtime, name, declared))
     is_async_code = is_in_loop or (is_handler_async and not branch.is_in_step)
-    if is_in_loop and branch.is_in_step and not declaration.is_async:
+    if is_in_loop and branch.is_in_step and not definition.is_async:
         raise InvalidInput(
             f"The step {name!r} is sync, but the step or compensation that calls it runs on the event loop. "
             "Put @step above other decorators, and declare a calling `def` too. In an `async def`, write: "
-            f"await task.step({_written_name(declaration)}, ...).",
+            f"await task.step({_written_name(definition)}, ...).",
             field="step",
         )
-    if declaration.is_async or is_async_code:
-        _refuse_other_kind(declaration, is_awaited=is_handler_async)
+    if definition.is_async or is_async_code:
+        _refuse_other_kind(definition, is_awaited=is_handler_async)
     if branch.is_in_step and current_tries()[-1].thread == (thread := threading.get_ident()):
         branch.caller = thread  # The step has no other code, so its nested steps have an order.
     return run_declared(runtime, name, declared)
@@ -242,9 +242,9 @@ def _current_branch() -> Branch | None:
     return None if THREADS_INHERIT_CONTEXT and is_in_inherited_context() else branch
 
 
-async def _await_in_own_loop(runtime: Runtime, declaration: Declaration, started: DeclaredStep) -> Any:
+async def _await_in_own_loop(runtime: Runtime, definition: StepDefinition, started: DeclaredStep) -> Any:
     if running_loop() is not runtime.run.loop:
-        _refuse_other_kind(declaration, is_awaited=True)
+        _refuse_other_kind(definition, is_awaited=True)
     return await started.run()
 
 
@@ -265,20 +265,20 @@ async def _await_plain(function: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         _plain_key.reset(token)
 
 
-def _require_no_run(declaration: Declaration) -> None:
+def _require_no_run(definition: StepDefinition) -> None:
     """Refuse a plain call from a run's code, where it would repeat in each re-run, under a new key."""
     if PoolCall.is_running:
-        _refuse(declaration, "a pool process", "Give process=True to this step instead of its caller")
+        _refuse(definition, "a pool process", "Give process=True to this step instead of its caller")
     if executor_caller.get() is not None:
-        _refuse(declaration, "a thread of run_in_executor", "Run it with task.step or task.map")
+        _refuse(definition, "a thread of run_in_executor", "Run it with task.step or task.map")
     has_own_context = not (THREADS_INHERIT_CONTEXT and is_in_inherited_context())
     if has_own_context and isinstance(current_guard.get(), LeasedEngine):
-        _refuse(declaration, "a dependency's provider", "Call it from the handler")
+        _refuse(definition, "a dependency's provider", "Call it from the handler")
     if is_any_handler_running() and _is_in_bare_pool():
         warn(
             log,
             Code.STEP_IN_THREAD_POOL,
-            f"the step {declaration.name!r} was called in a ThreadPoolExecutor while a handler was running. "
+            f"the step {definition.name!r} was called in a ThreadPoolExecutor while a handler was running. "
             "Such a thread has no journal, so this is a plain call, which every re-run repeats",
             "In a handler, use task.map instead of the pool. Elsewhere, ignore this warning",
         )
@@ -294,23 +294,23 @@ def _is_in_bare_pool() -> bool:
     return "concurrent.futures.thread" in modules and not (is_loops_own or "asgiref.sync" in modules)
 
 
-def _refuse(declaration: Declaration, place: str, remedy: str) -> NoReturn:
+def _refuse(definition: StepDefinition, place: str, remedy: str) -> NoReturn:
     raise InvalidInput(
-        f"The step {declaration.name!r} was called in {place}, which has no journal. {remedy}, or call "
-        f"{_written_name(declaration)}.__wrapped__ if the call need not be recorded.",
+        f"The step {definition.name!r} was called in {place}, which has no journal. {remedy}, or call "
+        f"{_written_name(definition)}.__wrapped__ if the call need not be recorded.",
         field="step",
     )
 
 
-def _refuse_other_kind(declaration: Declaration, *, is_awaited: bool) -> NoReturn:
-    kind, caller = ("async", "sync") if declaration.is_async else ("sync", "async")
+def _refuse_other_kind(definition: StepDefinition, *, is_awaited: bool) -> NoReturn:
+    kind, caller = ("async", "sync") if definition.is_async else ("sync", "async")
     raise InvalidInput(
-        f"The step {declaration.name!r} is {kind}, so {caller} code cannot call it directly. In the handler, "
-        f"write: {'await ' if is_awaited else ''}task.step({_written_name(declaration)}, ...).",
+        f"The step {definition.name!r} is {kind}, so {caller} code cannot call it directly. In the handler, "
+        f"write: {'await ' if is_awaited else ''}task.step({_written_name(definition)}, ...).",
         field="step",
     )
 
 
-def _written_name(declaration: Declaration) -> str:
-    name = str(getattr(declaration.function, "__name__", ""))
-    return name if name.isidentifier() else declaration.name
+def _written_name(definition: StepDefinition) -> str:
+    name = str(getattr(definition.function, "__name__", ""))
+    return name if name.isidentifier() else definition.name

@@ -39,7 +39,7 @@ from flowfabric.reruns.sync.threads import run_in_thread
 from flowfabric.task.leases.pool_wait import PoolWait
 from flowfabric.task.process_places import ProcessPlaces
 from flowfabric.task.process_setup import PoolCall, process_preparations
-from flowfabric.task.step_declarations import declaration_of
+from flowfabric.task.step_definitions import definition_of
 from flowfabric.task.stored_errors.exceptions import (
     RemoteTraceback,
     StepFailure,
@@ -413,8 +413,8 @@ def _function_of_handler(module: str, name: str) -> Any:
 
 def _function_of_step(module: str, name: str) -> Any:
     found = attrgetter(name)(importlib.import_module(module))
-    declared = inspect.unwrap(getattr(found, "__func__", found), stop=declaration_of)
-    return None if (declaration := declaration_of(declared)) is None else declaration.function
+    declared = inspect.unwrap(getattr(found, "__func__", found), stop=definition_of)
+    return None if (definition := definition_of(declared)) is None else definition.function
 
 
 @dataclass(frozen=True)

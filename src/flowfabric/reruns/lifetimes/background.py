@@ -69,7 +69,7 @@ _FRAME_ATTRIBUTES: Final = {
 }
 _PASSIVE_MODULES: Final = ("flowfabric.errors", "flowfabric.reruns.", "flowfabric.testing.simulation.crashes")
 """FlowFabric's modules whose objects make no call, such as the task factory that a tracer has wrapped."""
-_CALLING_MODULES: Final = ("flowfabric.integrations.", "flowfabric.task.step_declarations")
+_CALLING_MODULES: Final = ("flowfabric.integrations.", "flowfabric.task.step_definitions")
 """FlowFabric's modules whose objects make calls of ``Task`` for their caller."""
 _INSTALLED: Final = library_folders()
 

@@ -53,7 +53,7 @@ from flowfabric.task.journal.signals import (
 )
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.task.matching.fingerprints import digest_of
-from flowfabric.task.step_declarations import declared_call
+from flowfabric.task.step_definitions import declared_call
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context
 from flowfabric.util.user_warnings import warn

@@ -21,7 +21,7 @@ from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
-from flowfabric.task.step_declarations import DeclaredCall, declared_call
+from flowfabric.task.step_definitions import DeclaredCall, declared_call
 from flowfabric.util.blocks import transparent_context
 
 if TYPE_CHECKING:

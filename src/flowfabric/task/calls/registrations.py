@@ -26,7 +26,7 @@ from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.bound_values import bound_digest
 from flowfabric.task.matching.fingerprints import fingerprint_of_step
 from flowfabric.task.matching.format_4.bound_values import format_4_digest
-from flowfabric.task.step_declarations import DeclaredCall, declared_call
+from flowfabric.task.step_definitions import DeclaredCall, declared_call
 from flowfabric.util import arguments
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code

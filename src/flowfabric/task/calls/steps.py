@@ -22,7 +22,7 @@ from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
 from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
-from flowfabric.task.step_declarations import declaration_of, unwrapped
+from flowfabric.task.step_definitions import definition_of, unwrapped
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -57,8 +57,8 @@ def named_call(
         raise _no_function("step", first) if isinstance(first, str) else _no_function("step", "name", first)
     call = functools.partial(first, *(args if second is ABSENT else (second, *args)), **kwargs)
     named, *_ = unwrapped(call)
-    if (declaration := declaration_of(getattr(named, "__func__", named))) is not None:
-        return declaration.name, call
+    if (definition := definition_of(getattr(named, "__func__", named))) is not None:
+        return definition.name, call
     name = getattr(named, "__name__", None)
     if not isinstance(name, str) or name.startswith("<"):
         raise TypeError('This function has no name, so give its step one: task.step("name", function, ...).')

@@ -1,4 +1,4 @@
-"""Step declarations, and the resolution of a declared step's call into its plain function and options."""
+"""Step definitions, and the resolution of a declared step's call into its plain function and options."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 ATTRIBUTE: Final = "_flowfabric_step"
-"""The attribute of a declared step that holds its ``Declaration``."""
+"""The attribute of a declared step that holds its ``StepDefinition``."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class Declaration:
+class StepDefinition:
     """One use of ``@step``.
 
     Attributes:
@@ -66,10 +66,10 @@ class DeclaredCall(NamedTuple):
     undo: functools.partial[Any] | None
 
 
-def declaration_of(function: Any) -> Declaration | None:
-    """Return a declared step's declaration. An outer decorator has none, although ``wraps`` copies it."""
+def definition_of(function: Any) -> StepDefinition | None:
+    """Return a declared step's definition. An outer decorator has none, although ``wraps`` copies it."""
     found = function.__dict__.get(ATTRIBUTE) if type(function) is FunctionType else None
-    return found if type(found) is Declaration and found.declared is function else None
+    return found if type(found) is StepDefinition and found.declared is function else None
 
 
 def unwrapped(call: functools.partial[Any]) -> tuple[Any, tuple[Any, ...], dict[str, Any], bool]:
@@ -100,17 +100,17 @@ def declared_call(call: functools.partial[Any], given: StepOptions) -> DeclaredC
     # Every step passes here, so the first test needs no call.
     if type(function) is not FunctionType or ATTRIBUTE not in function.__dict__:
         return None
-    if (declaration := declaration_of(function)) is None:
+    if (definition := definition_of(function)) is None:
         return None
 
-    function, undo, options = declaration.current_function(), declaration.undo, declaration.options
+    function, undo, options = definition.current_function(), definition.undo, definition.options
     if given is not NO_OPTIONS:
         options = options.overridden_by(given)
-    if options.process and function is not declaration.function:
+    if options.process and function is not definition.function:
         options = dataclasses.replace(options, process=False)  # A pool process would import the original.
     if undo is not None and not options.shield:
         options = dataclasses.replace(options, shield=True)
-    if declaration.is_method and not owner:
+    if definition.is_method and not owner:
         owner, args = args[:1], args[1:]
     if owner:
         function, undo = MethodType(function, *owner), undo and MethodType(undo, *owner)
@@ -118,4 +118,4 @@ def declared_call(call: functools.partial[Any], given: StepOptions) -> DeclaredC
     if has_runner and options.in_thread:
         function, args = asyncio.to_thread, (function, *args)
         options = dataclasses.replace(options, in_thread=False)
-    return DeclaredCall(declaration.name, functools.partial(function, *args, **keywords), options, undo)
+    return DeclaredCall(definition.name, functools.partial(function, *args, **keywords), options, undo)
