@@ -14,7 +14,7 @@ from kombu.common import Broadcast
 from flowfabric import FlowFabric, errors, sync
 from flowfabric.contracts import ClaimBatchArgs, CreateExecutionArgs
 from flowfabric.integrations.celery import attach
-from tests.cli.moves.moving import url_of
+from tests.copy.copying import url_of
 from tests.support.polling import until
 
 pytestmark = pytest.mark.slow

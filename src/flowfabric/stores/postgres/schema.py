@@ -39,7 +39,7 @@ import asyncpg
 import msgspec
 
 from flowfabric import errors
-from flowfabric.stores.fences import FENCE_MIGRATION, parse_fence
+from flowfabric.stores.copy import FENCE_MIGRATION, parse_fence
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.tables import MOVE_EXECUTIONS

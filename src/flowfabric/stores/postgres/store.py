@@ -34,8 +34,8 @@ from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.postgres import records
 from flowfabric.stores.postgres.adapters import client_of
 from flowfabric.stores.postgres.connections import Connections, quoted
+from flowfabric.stores.postgres.copy import SchemaFences
 from flowfabric.stores.postgres.errors import is_retryable
-from flowfabric.stores.postgres.fence import SchemaFences
 from flowfabric.stores.postgres.heads import Heads
 from flowfabric.stores.postgres.locks import Suspects
 from flowfabric.stores.postgres.log import PendingCommits
@@ -499,11 +499,11 @@ class PostgresStore(PackedLog):
         return BorrowedDatabase(client, id(connection), self._connections.settings, self.clock, created)
 
     def fences(self) -> SchemaFences:
-        """Return the access to this store's fence; see ``MovableStore``."""
+        """Return the access to this store's fence; see ``CopyableStore``."""
         return SchemaFences(self.settings)
 
     def pass_fence(self, fence_id: int) -> None:
-        """Let the next ``open`` pass a target's fence; see ``MovableStore``."""
+        """Let the next ``open`` pass a target's fence; see ``CopyableStore``."""
         self._fence_id = fence_id
 
     async def set_clock_offset(self, offset_ms: int) -> None:

@@ -11,8 +11,8 @@ from flowfabric import errors
 from flowfabric.stores.base import Durability
 from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.sqlite import filesystem
+from flowfabric.stores.sqlite.copy import pass_fence
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, Driver, default_driver, is_safe_to_share
-from flowfabric.stores.sqlite.fence import pass_fence
 from flowfabric.stores.sqlite.identity import FileIdentity, log_bytes, require_own_log
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.records import read_state
@@ -90,7 +90,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     allow_clock_offset: bool
     upgrade: bool = True
     fence_id: int = 0
-    """The id of the fence through which the file is opened, or 0; see ``fence.py``."""
+    """The id of the fence through which the file is opened, or 0; see ``copy.py``."""
 
 
 def pending(path: str, driver: Driver | None = None) -> list[Migration]:

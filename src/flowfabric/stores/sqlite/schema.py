@@ -32,7 +32,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.stores.clock import host_clock_ms
-from flowfabric.stores.fences import FENCE_MIGRATION, parse_fence
+from flowfabric.stores.copy import FENCE_MIGRATION, parse_fence
 from flowfabric.stores.sqlite.driver import Busy
 from flowfabric.stores.tables import MOVE_EXECUTIONS
 

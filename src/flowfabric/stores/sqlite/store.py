@@ -33,8 +33,8 @@ from flowfabric.stores.formats import needs_upgrade
 from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, Notices, notice_of
 from flowfabric.stores.sqlite import queues, records
+from flowfabric.stores.sqlite.copy import FileFences
 from flowfabric.stores.sqlite.driver import MEMORY, Busy, default_driver
-from flowfabric.stores.sqlite.fence import FileFences
 from flowfabric.stores.sqlite.preflight import OpenFile, Settings
 from flowfabric.stores.sqlite.schema import MIGRATIONS
 from flowfabric.stores.tables import writes_of
@@ -415,11 +415,11 @@ class SqliteStore(PackedLog):
         return borrowed_file(connection, self.path, self.clock)
 
     def fences(self) -> FileFences:
-        """Return the access to this store's fence; see ``MovableStore``."""
+        """Return the access to this store's fence; see ``CopyableStore``."""
         return FileFences(self.path, self._settings.driver)
 
     def pass_fence(self, fence_id: int) -> None:
-        """Let the next ``open`` pass a target's fence; see ``MovableStore``."""
+        """Let the next ``open`` pass a target's fence; see ``CopyableStore``."""
         self._settings = msgspec.structs.replace(self._settings, fence_id=fence_id)
 
     async def set_clock_offset(self, offset_ms: int) -> None:

@@ -25,7 +25,7 @@ SLOTS: Final = 16_384
 STATE: Final = "state_6"
 """The name of the key of a shard's state. Each store format has its own; see ``upgrade.py``."""
 FENCED_STATE: Final = "copy_"
-"""The start of that key's name behind a fence, before the fence's id; see ``fence.py``."""
+"""The start of that key's name behind a fence, before the fence's id; see ``copy.py``."""
 _PARTITION: Final = re.compile(r"\{[a-z]+:(\d+)\}")
 SCOPE_END: Final = b"\x00"
 """The byte that terminates the scope name, which is the first part of an encoded index row.

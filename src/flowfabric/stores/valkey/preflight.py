@@ -12,8 +12,8 @@ from flowfabric import errors
 from flowfabric.stores.base import Durability
 from flowfabric.stores.formats import STORE_FORMAT, needs_upgrade
 from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.copy import require_no_fence
 from flowfabric.stores.valkey.errors import NOT_ALLOWED
-from flowfabric.stores.valkey.fence import require_no_fence
 from flowfabric.stores.valkey.identity import info_fields, require_kind
 from flowfabric.stores.valkey.keys import STATE, Keys, Shards
 from flowfabric.stores.valkey.library import library

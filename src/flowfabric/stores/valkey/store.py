@@ -30,9 +30,9 @@ from flowfabric.stores.log import PackedLog, Rewrite
 from flowfabric.stores.notifications import Notice, notice_of
 from flowfabric.stores.valkey import queues, records
 from flowfabric.stores.valkey.client import Client
+from flowfabric.stores.valkey.copy import ShardFences, fenced_shards
 from flowfabric.stores.valkey.errors import OUT_OF_MEMORY
 from flowfabric.stores.valkey.event_relay import EventRelay
-from flowfabric.stores.valkey.fence import ShardFences, fenced_shards
 from flowfabric.stores.valkey.keys import (
     SCOPE_END,
     Shards,
@@ -568,11 +568,11 @@ class ValkeyStore(PackedLog):
         )
 
     def fences(self) -> ShardFences:
-        """Return the access to this store's fence; see ``MovableStore``."""
+        """Return the access to this store's fence; see ``CopyableStore``."""
         return ShardFences(self.settings)
 
     def pass_fence(self, fence_id: int) -> None:
-        """Let the next ``open`` pass a target's fence; see ``MovableStore``."""
+        """Let the next ``open`` pass a target's fence; see ``CopyableStore``."""
         self._fence_id = fence_id
 
     async def set_clock_offset(self, offset_ms: int) -> None:

@@ -7,7 +7,7 @@ import pytest
 from flowfabric.cli import main
 from flowfabric.cli.exits import OK
 from flowfabric.cli.project import Project
-from tests.cli.moves.moving import content, is_open, move, submit
+from tests.copy.copying import content_of, copy, is_open, submit
 from tests.kit.dump import differences
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]
@@ -22,7 +22,7 @@ def test_a_store_moves_to_a_server_and_away_with_its_projects_password_function(
         f"sqlite:///{tmp_path}/last.db",
     )
     original = asyncio.run(submit(first, 3))
-    asyncio.run(move(first, hosted))
+    asyncio.run(copy(first, hosted))
 
     module = f"project_{tmp_path.name}"
     app = f"FlowFabric({hosted.replace(':old@', '@')!r}, password=lambda: 'old')"
@@ -31,4 +31,4 @@ def test_a_store_moves_to_a_server_and_away_with_its_projects_password_function(
     project = Project("manage.py flowfabric", "", lambda: (f"{module}:ff", set()), owns_process=False)
     assert main(["copy", last], project=project) == OK
     assert not asyncio.run(is_open(hosted))
-    assert not list(differences(original, asyncio.run(content(last))))
+    assert not list(differences(original, asyncio.run(content_of(last))))

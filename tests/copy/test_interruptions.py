@@ -1,4 +1,4 @@
-"""A move that is interrupted or disturbed never leaves two open stores, and a repeat finishes it."""
+"""A copy that is interrupted or disturbed never leaves two open stores, and a repeat finishes it."""
 
 import asyncio
 import itertools
@@ -8,24 +8,23 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import FlowFabric, errors
-from flowfabric.cli import store_copy
+from flowfabric.copy import content, procedure
 from flowfabric.core.records import AttemptLog, RunLog
 from flowfabric.core.work import Frame, Trim
-from flowfabric.stores import transfers
-from flowfabric.stores.fences import Role
-from flowfabric.stores.postgres.fence import SchemaFences
-from flowfabric.stores.sqlite.fence import FileFences
+from flowfabric.stores.copy import Role
+from flowfabric.stores.postgres.copy import SchemaFences
+from flowfabric.stores.sqlite.copy import FileFences
 from flowfabric.stores.valkey.client import Client
-from flowfabric.stores.valkey.fence import ShardFences
+from flowfabric.stores.valkey.copy import ShardFences
 from flowfabric.stores.valkey.keys import Keys
 from flowfabric.stores.valkey.upgrade import LAYOUT
-from tests.cli.moves.moving import (
+from tests.copy.copying import (
     Killed,
-    content,
+    content_of,
+    copy,
     intercept,
     is_open,
     kill,
-    move,
     opened,
     side,
     submit,
@@ -64,11 +63,11 @@ def kill_after(monkeypatch, count, methods):
 
 
 def steps_of(kind):
-    """Return the methods whose calls are the atomic steps of a move. On Valkey, a fence has several."""
+    """Return the methods whose calls are the atomic steps of a copy. On Valkey, a fence has several."""
     if kind == "valkey shards":
         return [(Client, "invoke")]
     fences = FENCES[kind]
-    return [(fences, "place"), (fences, "lift"), (fences, "write_log"), (transfers._Commits, "_send")]
+    return [(fences, "place"), (fences, "lift"), (fences, "write_log"), (content._Commits, "_send")]
 
 
 async def require_commits(url):
@@ -80,7 +79,7 @@ async def require_commits(url):
 
 async def require_one_store(source, target):
     if await is_open(source) and await is_open(target):
-        assert not (await content(target))["records"]
+        assert not (await content_of(target))["records"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -92,14 +91,14 @@ async def test_a_repeat_finishes_a_move_that_was_killed_after_any_step(tmp_path,
         target = url_of(kind, tmp_path, f"target{count}")
         with monkeypatch.context() as patch, suppress(Killed):
             kill_after(patch, count, steps_of(kind))
-            await move(source, target)
+            await copy(source, target)
             break
         await require_one_store(source, target)
-        await move(source, target)
-        assert await content(target) == before, count
+        await copy(source, target)
+        assert await content_of(target) == before, count
         assert not await is_open(source)
         await require_commits(target)
-        await store_copy.lift_fence(side(source))
+        await procedure.lift_fence(side(source))
         await require_commits(source)
     assert count > 5
 
@@ -120,30 +119,30 @@ async def test_a_write_just_before_the_fence_lifts_it_wherever_the_copy_is_kille
                 written.append(await submit(source))
                 kill_after(patch, count, steps_of(kind))
 
-            intercept(patch, store_copy, "_hand_over", write)
+            intercept(patch, procedure, "_hand_over", write)
             with pytest.raises(errors.StateRefusal, match="has changed since the copy began"):
-                await move(source, target)
-            assert [await content(source)] == written
+                await copy(source, target)
+            assert [await content_of(source)] == written
             assert not await is_open(target)
             break
         assert not await is_open(target)
         try:
-            await move(source, target)
+            await copy(source, target)
         except errors.StateRefusal:
-            assert [await content(source)] == written
-            await move(source, target)
-        assert [await content(target)] == written, count
-        assert await store_copy.lift_fence(side(source))
+            assert [await content_of(source)] == written
+            await copy(source, target)
+        assert [await content_of(target)] == written, count
+        assert await procedure.lift_fence(side(source))
     assert count > 2
 
 
 async def test_a_source_that_changes_early_is_never_fenced(tmp_path, monkeypatch):
     source, target = url_of("sqlite", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
     await submit(source)
-    intercept(monkeypatch, transfers, "first_difference", lambda: submit(source))
+    intercept(monkeypatch, content, "first_difference", lambda: submit(source))
     intercept(monkeypatch, FileFences, "place", kill, when=places(Role.SOURCE))
     with pytest.raises(errors.StateRefusal, match="has changed since the copy began"):
-        await move(source, target)
+        await copy(source, target)
     assert (await is_open(source), await is_open(target)) == (True, False)
 
 
@@ -155,15 +154,15 @@ async def test_starting_over_leaves_nothing_that_the_source_has_deleted_since(tm
     async with opened(source) as store:
         log = RunLog(execution_id=execution_id, attempts=(AttemptLog(0, 1, 1),))
         await store.commit(commit(changes=creation(log).changes, appends=[Frame(stream, 1, 0, b"line")]))
-    intercept(monkeypatch, store_copy, "_hand_over", kill)
+    intercept(monkeypatch, procedure, "_hand_over", kill)
     with pytest.raises(Killed):
-        await move(source, target)
+        await copy(source, target)
     async with FlowFabric(source) as ff:
         await ff.run(execution_id).cancel()
         await ff.run(execution_id).delete()
-    before = await content(source)
-    await move(source, target)
-    assert await content(target) == before
+    before = await content_of(source)
+    await copy(source, target)
+    assert await content_of(target) == before
     async with opened(target) as store:
         assert await store.read_frames(stream) == []
 
@@ -174,14 +173,14 @@ async def test_a_target_that_has_changed_since_the_comparison_is_not_opened(tmp_
     before = await submit(source)
     intercept(monkeypatch, FENCES[kind], "lift", kill)
     with pytest.raises(Killed):
-        await move(source, target)
+        await copy(source, target)
     fences = side(target).fences
     async with side(source).opened(await side(source).fences.read()) as store:
-        emptied = transfers.SourceLog(store, lambda *_: None, last=0, trimmed=0, now=0)
+        emptied = content.SourceLog(store, lambda *_: None, last=0, trimmed=0, now=0)
         await fences.write_log(await fences.read(), emptied)
     with pytest.raises(errors.StateRefusal, match="has changed or lost writes"):
-        await move(source, target)
-    assert (await content(source), await is_open(target)) == (before, False)
+        await copy(source, target)
+    assert (await content_of(source), await is_open(target)) == (before, False)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -192,7 +191,7 @@ async def test_a_later_copy_takes_over_and_the_earlier_one_harms_nothing(tmp_pat
     used = []
 
     async def overtake():
-        await move(source, target)
+        await copy(source, target)
         async with FlowFabric(target) as ff:  # so that no conflict stops the earlier copy's commit
             await ff.run(execution_id).cancel()
             await ff.run(execution_id).delete()
@@ -201,15 +200,15 @@ async def test_a_later_copy_takes_over_and_the_earlier_one_harms_nothing(tmp_pat
     intercept(
         monkeypatch,
         *{
-            "records": (transfers._Commits, "_send"),
+            "records": (content._Commits, "_send"),
             "log": (FENCES[kind], "write_log"),
-            "fence": (store_copy, "_hand_over"),
+            "fence": (procedure, "_hand_over"),
         }[step],
         overtake,
     )
-    with pytest.raises(errors.FlowFabricError, match=r"has taken over|has moved it to"):
-        await move(source, target)
-    assert [await content(target)] == used
+    with pytest.raises(errors.FlowFabricError, match=r"has taken over|has copied it to"):
+        await copy(source, target)
+    assert [await content_of(target)] == used
     assert not await is_open(source)
 
 
@@ -219,31 +218,31 @@ async def test_a_copy_that_has_lost_its_target_lifts_its_fence(tmp_path, monkeyp
     before = await submit(source)
 
     async def take_over():
-        intercept(monkeypatch, transfers, "remove_records", kill)
+        intercept(monkeypatch, content, "remove_records", kill)
         with pytest.raises(Killed):
-            await move(source, target)
+            await copy(source, target)
 
-    intercept(monkeypatch, store_copy, "_hand_over", take_over)
+    intercept(monkeypatch, procedure, "_hand_over", take_over)
     with pytest.raises(errors.StateRefusal, match="has taken over"):
-        await move(source, target)
-    assert (await content(source), await is_open(target)) == (before, False)
+        await copy(source, target)
+    assert (await content_of(source), await is_open(target)) == (before, False)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_of_two_copies_at_once_into_different_targets_one_succeeds(tmp_path, monkeypatch, kind):
     source, targets = url_of(kind, tmp_path, "source"), [url_of("sqlite", tmp_path, name) for name in "ab"]
     await submit(source)
-    hand_over, both = store_copy._hand_over, asyncio.Barrier(2)
+    hand_over, both = procedure._hand_over, asyncio.Barrier(2)
 
     async def together(*arguments):
         await both.wait()
         await hand_over(*arguments)
 
-    monkeypatch.setattr(store_copy, "_hand_over", together)
-    results = await asyncio.gather(*(move(source, target) for target in targets), return_exceptions=True)
+    monkeypatch.setattr(procedure, "_hand_over", together)
+    results = await asyncio.gather(*(copy(source, target) for target in targets), return_exceptions=True)
     opens = [await is_open(target) for target in targets]
     assert (sorted(opens), await is_open(source)) == ([False, True], False)
-    assert ["has moved it to" in str(result) for result in results] == [not one for one in opens]
+    assert ["has copied it to" in str(result) for result in results] == [not one for one in opens]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -254,14 +253,14 @@ async def test_what_reaches_the_target_just_before_its_fence_is_kept(tmp_path, m
 
     async def write():
         written.append(await submit(target))
-        intercept(monkeypatch, transfers, "is_empty", kill)
+        intercept(monkeypatch, content, "is_empty", kill)
 
     intercept(monkeypatch, FENCES[kind], "place", write)
     with pytest.raises(Killed):
-        await move(source, target)
+        await copy(source, target)
     with pytest.raises(errors.StateRefusal, match="is in use"):
-        await move(source, target)
-    assert [await content(target)] == written
+        await copy(source, target)
+    assert [await content_of(target)] == written
 
 
 async def test_a_backup_of_the_closed_target_is_not_opened_too(tmp_path, monkeypatch):
@@ -269,11 +268,11 @@ async def test_a_backup_of_the_closed_target_is_not_opened_too(tmp_path, monkeyp
     await submit(source)
     intercept(monkeypatch, FileFences, "lift", kill)
     with pytest.raises(Killed):
-        await move(source, target)
+        await copy(source, target)
     shutil.copy(tmp_path / "target.db", tmp_path / "backup.db")
-    await move(source, target)
-    with pytest.raises(errors.StoreUnusable, match="has moved it to"):
-        await move(source, backup)
+    await copy(source, target)
+    with pytest.raises(errors.StoreUnusable, match="has copied it to"):
+        await copy(source, backup)
     assert [await is_open(url) for url in (source, target, backup)] == [False, True, False]
 
 
@@ -282,15 +281,15 @@ async def test_a_repeat_opens_a_target_that_an_overtaken_copy_has_reserved(tmp_p
     before = await submit(source)
 
     async def overtake():
-        await move(source, target)
-        intercept(monkeypatch, transfers, "is_empty", kill)
+        await copy(source, target)
+        intercept(monkeypatch, content, "is_empty", kill)
 
     intercept(monkeypatch, FileFences, "place", overtake)
     with pytest.raises(Killed):
-        await move(source, target)
+        await copy(source, target)
     assert not await is_open(target)
-    await move(source, target)
-    assert (await content(target), await is_open(source)) == (before, False)
+    await copy(source, target)
+    assert (await content_of(target), await is_open(source)) == (before, False)
 
 
 @pytest.mark.server
@@ -298,12 +297,12 @@ async def test_a_repeat_opens_a_target_that_an_overtaken_copy_has_reserved(tmp_p
 async def test_a_repeat_recovers_a_shard_that_a_slow_creator_has_marked_anew(tmp_path, monkeypatch, step):
     source, target = url_of("sqlite", tmp_path, "source"), url_of("valkey shards", tmp_path, "target")
     before = await submit(source)
-    intercept(monkeypatch, transfers, step, kill, when=lambda store, *_: store._fence_id)
+    intercept(monkeypatch, content, step, kill, when=lambda store, *_: store._fence_id)
     with pytest.raises(Killed):
-        await move(source, target)
+        await copy(source, target)
     valkey.server().ask("HSET", Keys(valkey.prefix_of(tmp_path / "target"), 1).state, "layout", str(LAYOUT))
-    await move(source, target)
-    assert await content(target) == before
+    await copy(source, target)
+    assert await content_of(target) == before
     await require_commits(target)
 
 
@@ -327,19 +326,19 @@ async def test_a_target_that_is_full_or_down_stops_the_copy_until_it_is_repeated
     async def stop():
         own_server.stop()
 
-    monkeypatch.setattr(transfers, "ITEMS_AT_ONCE", 2)
-    intercept(monkeypatch, transfers._Commits, "send_all", fill, when=lambda commits: commits._has_new_work)
+    monkeypatch.setattr(content, "ITEMS_AT_ONCE", 2)
+    intercept(monkeypatch, content._Commits, "send_all", fill, when=lambda commits: commits._has_new_work)
     with pytest.raises(errors.StoreFull, match="has not fenced the source"):
-        await move(source, target)
-    assert await content(source) == before
+        await copy(source, target)
+    assert await content_of(source) == before
     own_server.configure("maxmemory", "0")
     intercept(monkeypatch, ShardFences, "lift", stop)
     with pytest.raises(errors.StoreUnreachable, match=r"may be fenced already\. The same `flowfabric copy`"):
-        await move(source, target)
+        await copy(source, target)
     own_server.start()
     assert (await is_open(source), await is_open(target)) == (False, False)
-    await move(source, target)
-    assert await content(target) == before
+    await copy(source, target)
+    assert await content_of(target) == before
 
 
 @pytest.mark.server
@@ -347,7 +346,7 @@ async def test_a_full_source_can_be_moved_and_opened_again(tmp_path, own_server)
     source, target = own_server.url(), url_of("sqlite", tmp_path, "target")
     before = await submit(source)
     own_server.configure("maxmemory", "1")
-    await move(source, target)
+    await copy(source, target)
     assert not await is_open(source)
-    await store_copy.lift_fence(side(source))
-    assert await content(source) == await content(target) == before
+    await procedure.lift_fence(side(source))
+    assert await content_of(source) == await content_of(target) == before

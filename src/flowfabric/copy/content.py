@@ -15,14 +15,14 @@ from flowfabric.core.records import RECORD_TYPES, encode_record, kind_of
 from flowfabric.core.work import Trim
 from flowfabric.stores import scan
 from flowfabric.stores.base import Change, Commit
-from flowfabric.stores.fences import LogEntry
+from flowfabric.stores.copy import LogEntry
 from flowfabric.stores.log import EMPTY_ENTRY, ENTRIES_MAX, topics_of, unpack
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from flowfabric.core.records import Key, Record
-    from flowfabric.stores.fences import MovableStore
+    from flowfabric.stores.copy import CopyableStore
 
     Progress = Callable[[str, int], None]
     """A function that receives the present activity, and the number of items that it has handled."""
@@ -33,12 +33,12 @@ ITEMS_AT_ONCE: Final = 500
 """The number of records and frames at which a commit is sent."""
 
 
-async def is_empty(store: MovableStore) -> bool:
+async def is_empty(store: CopyableStore) -> bool:
     """Return whether a store has no record and no event."""
     return not (await store.list_keys("", limit=1) or await store.read_entries(None, 0, 1))
 
 
-async def copy_records(source: MovableStore, target: MovableStore, progress: Progress) -> Counter[str]:
+async def copy_records(source: CopyableStore, target: CopyableStore, progress: Progress) -> Counter[str]:
     """Write all records with their index rows and frames to an empty target, and count them by kind."""
     commits, counts = _Commits(target, has_new_work=True), Counter[str]()
     async for page in _record_pages(source):
@@ -58,7 +58,7 @@ async def copy_records(source: MovableStore, target: MovableStore, progress: Pro
     return counts
 
 
-async def remove_records(target: MovableStore, progress: Progress) -> None:
+async def remove_records(target: CopyableStore, progress: Progress) -> None:
     """Remove all that ``copy_records`` has written. A store that is full allows it."""
     commits, count = _Commits(target, has_new_work=False), 0
     async for page in _record_pages(target):
@@ -76,7 +76,7 @@ class SourceLog:
     """A source's event log and clock; see ``Log``."""
 
     def __init__(
-        self, source: MovableStore, progress: Progress, *, last: int, trimmed: int, now: int
+        self, source: CopyableStore, progress: Progress, *, last: int, trimmed: int, now: int
     ) -> None:
         self.last, self.trimmed, self.now = last, trimmed, now
         self.skipped: list[tuple[int, int]] = []
@@ -107,7 +107,7 @@ class SourceLog:
             self.skipped.append((after, self.last))
 
 
-async def first_difference(source: MovableStore, target: MovableStore, progress: Progress) -> str | None:
+async def first_difference(source: CopyableStore, target: CopyableStore, progress: Progress) -> str | None:
     """Compare all records, frames, index rows and events, and name the first thing that differs."""
     if not await _are_equal(scan.key_pages(source), scan.key_pages(target)):
         return "the list of records"
@@ -136,7 +136,7 @@ async def first_difference(source: MovableStore, target: MovableStore, progress:
 class _Commits:
     """The unsent commits of a target, one for each shard."""
 
-    def __init__(self, target: MovableStore, *, has_new_work: bool) -> None:
+    def __init__(self, target: CopyableStore, *, has_new_work: bool) -> None:
         self._target = target
         self._has_new_work = has_new_work
         self._unsent: dict[int, Commit] = {}
@@ -168,7 +168,7 @@ class _Commits:
         await self._target.commit(self._unsent.pop(shard))
 
 
-async def _record_pages(store: MovableStore) -> AsyncIterator[list[tuple[Key, int, Record]]]:
+async def _record_pages(store: CopyableStore) -> AsyncIterator[list[tuple[Key, int, Record]]]:
     """Yield all records with their keys and versions, in pages of bounded size."""
     async for keys in scan.key_pages(store):
         if unknown := {kind_of(key) for key in keys} - RECORD_TYPES.keys():
@@ -190,7 +190,7 @@ async def _record_pages(store: MovableStore) -> AsyncIterator[list[tuple[Key, in
             yield [(key, version, record) for key, version, record in rows if record is not None]
 
 
-async def _entries(store: MovableStore) -> AsyncIterator[tuple[int, bytes]]:
+async def _entries(store: CopyableStore) -> AsyncIterator[tuple[int, bytes]]:
     """Yield the log's entries, except those that trimming has emptied, which only some stores list."""
     after = 0
     while page := await store.read_entries(None, after, ENTRIES_MAX):
@@ -200,7 +200,7 @@ async def _entries(store: MovableStore) -> AsyncIterator[tuple[int, bytes]]:
         after = page[-1][0]
 
 
-async def _index_digests(store: MovableStore, progress: Callable[[int], None]) -> Counter[str]:
+async def _index_digests(store: CopyableStore, progress: Callable[[int], None]) -> Counter[str]:
     """Return a digest of each index that does not depend on the order of its rows."""
     digests, count = Counter[str](), 0
     async for row in scan.all_rows(scan.scan_view(store)):

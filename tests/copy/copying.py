@@ -1,10 +1,10 @@
-"""Stores to move, and ways to look at them and to interrupt their move."""
+"""Stores to copy, and ways to look at them and to interrupt their copy."""
 
 import asyncio
 from contextlib import asynccontextmanager
 
 from flowfabric import FlowFabric, errors
-from flowfabric.cli.store_copy import Side, move_store
+from flowfabric.copy.procedure import Side, copy_store
 from flowfabric.stores.urls import store_for
 from tests.kit.dump import dump
 from tests.support import postgres, valkey
@@ -30,8 +30,8 @@ def side(url):
     return Side(url, "store")
 
 
-async def move(source, target, progress=lambda activity, count: None):
-    return await move_store(side(source), side(target), progress)
+async def copy(source, target, progress=lambda activity, count: None):
+    return await copy_store(side(source), side(target), progress)
 
 
 @asynccontextmanager
@@ -44,7 +44,7 @@ async def opened(url):
         await store.close()
 
 
-async def content(url):
+async def content_of(url):
     async with opened(url) as store:
         return await dump(store)
 
@@ -68,7 +68,7 @@ async def submit(url, count=1, value="small"):
         await asyncio.gather(*(ff.submit("greet", value) for _ in range(count)))
     finally:
         await ff.stop()
-    return await content(url)
+    return await content_of(url)
 
 
 def intercept(monkeypatch, owner, name, action, *, when=lambda *arguments, **options: True):

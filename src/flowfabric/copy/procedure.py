@@ -1,4 +1,4 @@
-"""Moving a stopped store into an empty one. ``docs/contributing/store-design.md`` has the states of a move.
+"""Copying a stopped store into an empty one. ``docs/contributing/store-design.md`` has the states of a copy.
 
 Invariants, which hold through interruptions and for several copies at once:
 
@@ -18,28 +18,29 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.audit import audit
+from flowfabric.copy import content
 from flowfabric.core.records import KEYRING_ID, Execution, Keyring, WorkerRegistration, key_for
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.operations.lists import load_one, load_records
-from flowfabric.stores import base, scan, transfers
+from flowfabric.stores import base, scan
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
-from flowfabric.stores.fences import FENCE_IDS, Fence, MovableStore, Role, replaced_fence
+from flowfabric.stores.copy import FENCE_IDS, CopyableStore, Fence, Role, replaced_fence
 from flowfabric.stores.formats import STORE_FORMAT
 from flowfabric.stores.urls import is_in_memory, is_server, store_for, store_format
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from flowfabric.copy.content import Progress
     from flowfabric.stores.passwords import PasswordFunction
-    from flowfabric.stores.transfers import Progress
 
 NAMED_MAX: Final = 3
 """The number of workers or violations that an error names."""
-_REPEAT: Final = "The same `flowfabric copy` starts over or finishes the move."
+_REPEAT: Final = "The same `flowfabric copy` starts over or finishes the copy."
 
 
-class Moved(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a move. The counts are None if an earlier call has done the copying."""
+class Copied(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a copy. The counts are None if an earlier call has done the copying."""
 
     source: str
     target: str
@@ -49,7 +50,7 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Side:
-    """The source or the target of a move.
+    """The source or the target of a copy.
 
     Raises:
         InvalidInput: the URL is not that of a store which outlives its process.
@@ -81,7 +82,7 @@ class Side:
         return found is not None
 
     @asynccontextmanager
-    async def opened(self, behind: Fence | None = None) -> AsyncIterator[MovableStore]:
+    async def opened(self, behind: Fence | None = None) -> AsyncIterator[CopyableStore]:
         """Open the store, and create it if needed. A fenced store opens only ``behind`` its fence."""
         store = self._store()
         if behind is not None:
@@ -92,17 +93,17 @@ class Side:
         finally:
             await store.close()
 
-    def _store(self) -> MovableStore:
-        return cast("MovableStore", store_for(self.url, upgrade=False, password=self.password))
+    def _store(self) -> CopyableStore:
+        return cast("CopyableStore", store_for(self.url, upgrade=False, password=self.password))
 
 
-async def move_store(source: Side, target: Side, progress: Progress) -> Moved:
-    """Copy a store, fence it and open the target; or finish an interrupted move.
+async def copy_store(source: Side, target: Side, progress: Progress) -> Copied:
+    """Copy a store, fence it and open the target; or finish an interrupted copy.
 
     Raises:
         StateRefusal: the source has live workers or has changed, the target is in use, the clocks differ, or
             the audit has found a violation.
-        StoreError: a store has failed, does not exist, or is fenced by another move.
+        StoreError: a store has failed, does not exist, or is fenced by another copy.
     """
     fenced, closed = await source.fences.read(), await target.fences.read()
     if fenced is not None:
@@ -111,18 +112,18 @@ async def move_store(source: Side, target: Side, progress: Progress) -> Moved:
             raise fenced.refusal(source.label)
         if closed is not None and closed.role is Role.TARGET and closed.id == fenced.id:
             await _hand_over(source, target, fenced, closed)
-            return Moved(source=source.label, target=target.label)
+            return Copied(source=source.label, target=target.label)
         if closed is not None and closed.role is Role.RESERVED and closed.other == source.label:
             await target.fences.lift(closed)  # A slower copy has reserved it after this one had opened it.
             closed = await target.fences.read()
         if closed is None and await _has_arrived(target, fenced):
-            return Moved(source=source.label, target=target.label)
+            return Copied(source=source.label, target=target.label)
         if closed is None or closed.role is not Role.TARGET or closed.replaces != fenced.id:
             raise fenced.refusal(source.label)
         await source.fences.lift(fenced)
 
     try:
-        moved, fenced, closed = await _prepare(source, target, closed, progress)
+        copied, fenced, closed = await _prepare(source, target, closed, progress)
     except errors.StoreError as error:
         # Another copy may have fenced the source, and the errors of an open store do not say so.
         rival = None
@@ -133,7 +134,7 @@ async def move_store(source: Side, target: Side, progress: Progress) -> Moved:
         raise rival.refusal(source.label) from error
     progress("fencing the source", 0)
     await _hand_over(source, target, fenced, closed)
-    return moved
+    return copied
 
 
 async def lift_fence(side: Side) -> Fence | None:
@@ -155,7 +156,7 @@ async def lift_fence(side: Side) -> Fence | None:
 
 async def _prepare(
     source: Side, target: Side, present: Fence | None, progress: Progress
-) -> tuple[Moved, Fence, Fence]:
+) -> tuple[Copied, Fence, Fence]:
     """Make a checked copy, and return the fence that the source needs and the one that the target has."""
     if not await source.exists():
         raise errors.StoreUnreachable(f"there is no store at {source.label}. Check FF_URL or --url.")
@@ -167,7 +168,7 @@ async def _prepare(
         store_id = await _store_id(store)
     closed = await _close_target(source, target, store_id, present)
     try:
-        moved, target_stamp = await _copy(source, target, closed, progress)
+        copied, target_stamp = await _copy(source, target, closed, progress)
         await _require_undisturbed(source, target, stamp, closed)
     except (errors.StoreError, errors.StateRefusal, base.Conflict) as error:
         # Another process's writes cause all kinds of errors, so name those writes if there were any.
@@ -178,7 +179,7 @@ async def _prepare(
         raise _interrupted(error, "This copy has not fenced the source.") from error
     stamps = stamp, target_stamp
     fenced = Fence(id=closed.id, role=Role.SOURCE, other=target.label, store_id=store_id, stamps=stamps)
-    return moved, fenced, closed
+    return copied, fenced, closed
 
 
 async def _close_target(source: Side, target: Side, store_id: str, present: Fence | None) -> Fence:
@@ -194,7 +195,7 @@ async def _close_target(source: Side, target: Side, store_id: str, present: Fenc
         await target.exists()  # It refuses an earlier format.
         # Look before fencing too, because even a brief fence stops the processes of a store in use.
         async with target.opened() as store:
-            if not await transfers.is_empty(store):
+            if not await content.is_empty(store):
                 has_same_id = bool(store_id) and await _store_id(store) == store_id
                 raise _in_use(target, is_source=has_same_id or target.label == source.label)
     elif present.role is Role.SOURCE or not (
@@ -205,7 +206,7 @@ async def _close_target(source: Side, target: Side, store_id: str, present: Fenc
         present = await place(Role.RESERVED, present)
         try:
             async with target.opened(behind=present) as store:
-                is_empty = await transfers.is_empty(store)
+                is_empty = await content.is_empty(store)
         except errors.StoreError:
             await _require_fence(target, present)
             raise
@@ -217,35 +218,35 @@ async def _close_target(source: Side, target: Side, store_id: str, present: Fenc
     return await place(Role.TARGET, present)
 
 
-async def _copy(source: Side, target: Side, closed: Fence, progress: Progress) -> tuple[Moved, str]:
+async def _copy(source: Side, target: Side, closed: Fence, progress: Progress) -> tuple[Copied, str]:
     """Write, compare and audit the target. Return the counts, and the compared target's stamp."""
     async with source.opened() as original:
         async with target.opened(behind=closed) as copy:
             await _require_same_time(original, copy, target.label)
-            await transfers.remove_records(copy, progress)
-            counts = await transfers.copy_records(original, copy, progress)
+            await content.remove_records(copy, progress)
+            counts = await content.copy_records(original, copy, progress)
         last, trimmed = await original.last_event(), await original.trimmed_events()
-        log = transfers.SourceLog(original, progress, last=last, trimmed=trimmed, now=await original.now())
+        log = content.SourceLog(original, progress, last=last, trimmed=trimmed, now=await original.now())
         await target.fences.write_log(closed, log)
         stamp = await target.fences.stamp()
         async with target.opened(behind=closed) as copy:
-            difference = await transfers.first_difference(original, copy, progress)
+            difference = await content.first_difference(original, copy, progress)
             if difference is not None:
                 raise errors.StateRefusal(
-                    f"{difference} differs between {source.label} and its copy, so the store was not moved. "
+                    f"{difference} differs between {source.label} and its copy, so the source stays in use. "
                     "Run `flowfabric audit --everywhere` on the source. If it finds nothing, repeat the copy."
                 )
             report = await audit(Engine(copy), progress=lambda *checked: progress("auditing", sum(checked)))
     if report.violations:
         named = "; ".join(f"{one.subject}: {one.detail}" for one in report.violations[:NAMED_MAX])
         raise errors.StateRefusal(
-            f"the copy equals {source.label}, but fails the audit, so the store was not moved ({named}). "
+            f"the copy equals {source.label}, but fails the audit, so the source stays in use ({named}). "
             "Run `flowfabric audit --everywhere` on the source, repair or delete what it names, and repeat "
             "the copy."
         )
     runs, records = counts[Execution.KIND], counts.total()
-    moved = Moved(source=source.label, target=target.label, runs=runs, records=records, events=log.events)
-    return moved, stamp
+    copied = Copied(source=source.label, target=target.label, runs=runs, records=records, events=log.events)
+    return copied, stamp
 
 
 async def _hand_over(source: Side, target: Side, fenced: Fence, closed: Fence) -> None:
@@ -273,20 +274,20 @@ async def _hand_over(source: Side, target: Side, fenced: Fence, closed: Fence) -
     if stamps[0] != fenced.stamps[0]:
         raise _changed(source)
     raise errors.StateRefusal(
-        f"{target.label} has changed or lost writes since it was compared, so the store was not moved, and "
+        f"{target.label} has changed or lost writes since it was compared, so the source stays in use, and "
         "the source is not fenced. Repeat the copy."
     )
 
 
 async def _has_arrived(target: Side, fenced: Fence) -> bool:
-    """Return whether an open store is the one to which a fenced source was moved."""
+    """Return whether an open store is the one to which a fenced source was copied."""
     if not await target.exists():
         return False
     async with target.opened() as store:
-        return not await transfers.is_empty(store) and fenced.store_id in ("", await _store_id(store))
+        return not await content.is_empty(store) and fenced.store_id in ("", await _store_id(store))
 
 
-async def _require_no_workers(store: MovableStore, label: str) -> None:
+async def _require_no_workers(store: CopyableStore, label: str) -> None:
     now, count, last_expiry, names = await store.now(), 0, 0, []
     async for keys in scan.key_pages(store, key_for(WorkerRegistration, "")):
         for worker in await load_records(store, keys):
@@ -303,7 +304,7 @@ async def _require_no_workers(store: MovableStore, label: str) -> None:
         )
 
 
-async def _require_same_time(original: MovableStore, copy: MovableStore, label: str) -> None:
+async def _require_same_time(original: CopyableStore, copy: CopyableStore, label: str) -> None:
     """Refuse a target on which timers, leases and retention would end at other times."""
     before, theirs, after = await original.now(), await copy.now(), await original.now()
     if (off_ms := max(before - theirs, theirs - after)) > STEP_BACK_MS_MAX:
@@ -326,7 +327,7 @@ async def _require_fence(target: Side, fence: Fence) -> None:
         raise replaced_fence(target.label)
 
 
-async def _store_id(store: MovableStore) -> str:
+async def _store_id(store: CopyableStore) -> str:
     keyring = await load_one(store, Keyring, KEYRING_ID)
     return "" if keyring is None else keyring.store_id
 
@@ -346,7 +347,7 @@ def _in_use(target: Side, *, is_source: bool) -> errors.StateRefusal:
 
 def _changed(source: Side) -> errors.StateRefusal:
     return errors.StateRefusal(
-        f"{source.label} has changed since the copy began, so it was not moved, and is not fenced. Stop all "
+        f"{source.label} has changed since the copy began, so it stays in use, without a fence. Stop all "
         "processes that use it, also servers and programs that only submit, and repeat the copy."
     )
 

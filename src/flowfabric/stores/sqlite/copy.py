@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.stores.clock import host_clock_ms
-from flowfabric.stores.fences import FENCE_MIGRATION, Fence, Log, parse_fence, replaced_fence
+from flowfabric.stores.copy import FENCE_MIGRATION, Fence, Log, parse_fence, replaced_fence
 from flowfabric.stores.sqlite.lock import FileLock
 from flowfabric.stores.sqlite.schema import applied_checksums, check_ownership, rows_with_retry
 from flowfabric.stores.tables import TABLES

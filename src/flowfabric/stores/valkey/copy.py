@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from flowfabric import errors
 from flowfabric.stores.clock import STEP_BACK_MS_MAX
-from flowfabric.stores.fences import FENCE_IDS, Fence, Log, parse_fence
+from flowfabric.stores.copy import FENCE_IDS, Fence, Log, parse_fence
 from flowfabric.stores.notifications import ANY_CHANGE
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.keys import FENCED_STATE, Keys, Shards
@@ -28,7 +28,7 @@ from flowfabric.stores.valkey.upgrade import LAYOUT
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from flowfabric.stores.fences import LogEntry
+    from flowfabric.stores.copy import LogEntry
     from flowfabric.stores.valkey.settings import Settings
 
 LOOKS_MAX: Final = 8

@@ -1,4 +1,4 @@
-"""A moved store has all that its source had, and its runs continue."""
+"""A copied store has all that its source had, and its runs continue."""
 
 import logging
 from collections import Counter
@@ -11,12 +11,12 @@ from flowfabric import FlowFabric, Task
 from flowfabric.audit import audit
 from flowfabric.client.runs import held_token
 from flowfabric.contracts import ReadHashSeedArgs
+from flowfabric.copy import content
 from flowfabric.core.events import UNTRIMMED_FAMILIES, Family
-from flowfabric.stores import transfers
 from flowfabric.stores.clock import StoreClock, host_clock_ms
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.valkey.event_relay import EventRelay
-from tests.cli.moves.moving import content, is_open, move, opened, submit, url_of
+from tests.copy.copying import content_of, copy, is_open, opened, submit, url_of
 from tests.kit.dump import differences
 from tests.stores.builders import commit, event
 from tests.support.polling import until
@@ -119,20 +119,20 @@ async def test_unfinished_runs_of_all_namespaces_continue_in_the_target(tmp_path
     for namespace in ("north", "south") if source_kind == target_kind == "sqlite" else ("north",):
         async with shop(source, namespace, effects) as ff:
             left[namespace] = await leave_unfinished(ff)
-    before = await content(source)
+    before = await content_of(source)
     assert {stream.rpartition("/")[2] for stream, frames in before["frames"].items() if frames} == {
         "durable",
         "log",
     }
 
-    moved = await move(source, target)
+    copied = await copy(source, target)
 
-    assert (moved.runs, moved.records, moved.events) == (
+    assert (copied.runs, copied.records, copied.events) == (
         9 * len(left),
         len(before["records"]),
         len(before["events"]),
     )
-    assert differences(before, await content(target)) == []
+    assert differences(before, await content_of(target)) == []
     assert not await is_open(source)
     for namespace, noted in left.items():
         async with shop(target, namespace, effects) as ff:
@@ -151,7 +151,7 @@ async def test_a_trimmed_log_with_a_gap_keeps_its_numbers_and_its_operator_entri
                 connection.execute("UPDATE state SET last_event = last_event + 1000000000000000")
             if await store.last_event() < 2 * 10**15:
                 await store.commit(commit(events=[event(5)]))
-    await move(source, target)
+    await copy(source, target)
     async with opened(target) as store:
         await store.commit(commit(events=[event(6)]))
         assert [one.sequence for one in await store.read_events(0)] == [2, 4, 10**15 + 5, 2 * 10**15 + 6]
@@ -161,7 +161,7 @@ async def test_a_trimmed_log_with_a_gap_keeps_its_numbers_and_its_operator_entri
 
 
 @pytest.mark.server
-async def test_events_that_a_dead_process_left_in_an_outbox_are_moved(tmp_path, monkeypatch):
+async def test_events_that_a_dead_process_left_in_an_outbox_are_copied(tmp_path, monkeypatch):
     source, target = url_of("valkey shards", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
     with monkeypatch.context() as patch:
         patch.setattr(EventRelay, "note", lambda *_: None)
@@ -169,7 +169,7 @@ async def test_events_that_a_dead_process_left_in_an_outbox_are_moved(tmp_path, 
             await store.last_event()
             await store.commit(commit(events=[event()]))
             assert await store.read_events(0) == []
-    assert (await move(source, target)).events == 1
+    assert (await copy(source, target)).events == 1
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "valkey shards"])
@@ -180,16 +180,16 @@ async def test_time_does_not_go_back_in_a_target_whose_clock_lags(tmp_path, kind
     await store.open()
     await store.commit(commit())
     await store.close()
-    await move(source, target)
+    await copy(source, target)
     async with opened(target) as store:
         assert await store.now() >= ahead
 
 
 async def test_versions_in_a_sqlite_target_only_increase(tmp_path, monkeypatch):
-    monkeypatch.setattr(transfers, "ITEMS_AT_ONCE", 1)
+    monkeypatch.setattr(content, "ITEMS_AT_ONCE", 1)
     source, target = url_of("sqlite", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
     keys = (await submit(source, 3))["records"]
-    await move(source, target)
+    await copy(source, target)
     async with opened(target) as store:
         assert (
             await store.commit(commit()) > max(version for _, version, _ in (await store.load(keys)).rows) > 3
@@ -200,7 +200,7 @@ async def test_versions_in_a_sqlite_target_only_increase(tmp_path, monkeypatch):
 async def test_large_records_are_loaded_and_committed_a_few_at_a_time(tmp_path, monkeypatch):
     source, target = url_of("sqlite", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
     before = await submit(source, 8, "x" * 10_000)
-    monkeypatch.setattr(transfers, "BYTES_AT_ONCE", 15_000)
+    monkeypatch.setattr(content, "BYTES_AT_ONCE", 15_000)
     load, write, counts = SqliteStore.load, SqliteStore.commit, []
 
     async def loading(store, keys):
@@ -218,6 +218,6 @@ async def test_large_records_are_loaded_and_committed_a_few_at_a_time(tmp_path, 
 
     monkeypatch.setattr(SqliteStore, "load", loading)
     monkeypatch.setattr(SqliteStore, "commit", writing)
-    await move(source, target, stop_counting)
+    await copy(source, target, stop_counting)
     assert max(counts) == 2
-    assert await content(target) == before
+    assert await content_of(target) == before

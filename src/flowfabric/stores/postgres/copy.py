@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import asyncpg
 
 from flowfabric import errors
-from flowfabric.stores.fences import FENCE_MIGRATION, Fence, Log, Role, parse_fence, replaced_fence
+from flowfabric.stores.copy import FENCE_MIGRATION, Fence, Log, Role, parse_fence, replaced_fence
 from flowfabric.stores.postgres.connections import Connections, quoted
 from flowfabric.stores.postgres.records import commit_function
 from flowfabric.stores.postgres.schema import applied_checksums

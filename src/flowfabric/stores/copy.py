@@ -1,7 +1,7 @@
-"""Fences, which keep every process out of a store that is being moved, and the stores' protocols for them.
+"""Fences, which keep every process out of a store that is being copied, and the stores' protocols for them.
 
 A fence looks like a later store format, so every release stops at it: a starting process refuses the store,
-and one that has it open can no longer commit. ``docs/contributing/store-design.md`` has the states of a move.
+and one that has it open can no longer commit. ``docs/contributing/store-design.md`` has the states of a copy.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FENCE_IDS: Final = range(10**14, 10**15)
 
 
 class Role(StrEnum):
-    """The part that a fenced store has in a move."""
+    """The part that a fenced store has in a copy."""
 
     SOURCE = "source"
     RESERVED = "reserved"
@@ -58,9 +58,9 @@ class Fence(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return the error for a process that finds this fence in the store ``label``."""
         if self.role is Role.SOURCE:
             return errors.StoreUnusable(
-                f"{label} is fenced, because `flowfabric copy` has moved it to {self.other}. Use that store; "
-                "if the copy was interrupted, repeat it first. To go back, make sure that no process will "
-                "use that store, and run `flowfabric copy --lift-fence` with this store's URL in FF_URL."
+                f"{label} is fenced, because `flowfabric copy` has copied it to {self.other}. Use that "
+                "store; if the copy was interrupted, repeat it first. To go back, make sure that no process "
+                "will use that store, and run `flowfabric copy --lift-fence` with this store's URL in FF_URL."
             )
         way_out = "delete this store"
         if self.role is Role.RESERVED:
@@ -141,8 +141,8 @@ def replaced_fence(label: str) -> errors.StateRefusal:
     )
 
 
-class MovableStore(Store, Protocol):
-    """A store that can be the source or the target of a move."""
+class CopyableStore(Store, Protocol):
+    """A store that can be the source or the target of a copy."""
 
     def fences(self) -> Fences:
         """Return the access to this store's fence."""

@@ -1,4 +1,4 @@
-"""The ``copy`` subcommand, which moves a store."""
+"""The ``copy`` subcommand, which copies a store."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import end_progress, print_note, print_progress, print_result
 from flowfabric.cli.session import password_of
-from flowfabric.cli.store_copy import Side, lift_fence, move_store
-from flowfabric.stores.fences import Role
+from flowfabric.copy.procedure import Side, copy_store, lift_fence
+from flowfabric.stores.copy import Role
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -25,18 +25,18 @@ async def copy(arguments: Namespace) -> int:
         return await _lift(arguments, source)
     progress = _Progress()
     try:
-        moved = await move_store(source, target, progress.show)
+        copied = await copy_store(source, target, progress.show)
     finally:
         progress.end()
     counts = (
         ""
-        if moved.runs is None
-        else f" (runs: {moved.runs:,}, records: {moved.records:,}, events: {moved.events:,})"
+        if copied.runs is None
+        else f" (runs: {copied.runs:,}, records: {copied.records:,}, events: {copied.events:,})"
     )
     return print_result(
         arguments,
-        moved,
-        f"{moved.source} has moved to {moved.target}{counts}",
+        copied,
+        f"{copied.source} was copied to {copied.target}{counts}",
         note="The source is fenced. Start all processes with the target's URL.",
     )
 

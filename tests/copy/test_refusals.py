@@ -1,8 +1,6 @@
-"""What ``flowfabric copy`` refuses, what its fences refuse, and what the command prints."""
+"""What ``flowfabric copy`` refuses, and what its fences refuse."""
 
 import asyncio
-import json
-import shlex
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -11,21 +9,19 @@ import asyncpg
 import pytest
 
 from flowfabric import FlowFabric, errors
-from flowfabric.cli import store_copy
-from flowfabric.cli.exits import REFUSED, STORE, USAGE
 from flowfabric.contracts import RegisterWorkerArgs
+from flowfabric.copy import content, procedure
 from flowfabric.core.records import AttemptLog, RunLog
 from flowfabric.core.work import Frame
-from flowfabric.stores import transfers
 from flowfabric.stores.clock import StoreClock, host_clock_ms
 from flowfabric.stores.urls import store_for
-from tests.cli.moves.moving import (
+from tests.copy.copying import (
     Killed,
-    content,
+    content_of,
+    copy,
     intercept,
     is_open,
     kill,
-    move,
     opened,
     side,
     submit,
@@ -54,55 +50,6 @@ def execute(url, sql):
         connection.execute(sql)
 
 
-def test_the_command_moves_a_store_and_its_fence_can_be_lifted_as_its_message_says(shell):
-    run = shell.submit("greet", "Ada")
-    printed = shell.out("copy", "sqlite:///new.db")
-    old, new = shell.folder / "work.db", shell.folder / "new.db"
-    assert printed.startswith(f"{old} has moved to {new} (runs: 1, records: ")
-    assert "copying records\ncopying events\ncomparing records\nauditing\nfencing the source\n" in shell.err
-    assert run in shell.run("list", url="sqlite:///new.db")[1]
-    assert json.loads(shell.out("copy", "--json", "sqlite:///new.db"))["runs"] is None
-
-    for command in ("list", "submit greet", "migrate", "copy sqlite:///third.db"):
-        assert shell.run(*command.split())[0] == STORE
-        assert f"`flowfabric copy` has moved it to {new}" in shell.err
-    assert not (shell.folder / "third.db").exists()
-    advice = shlex.split(shell.err.rpartition("`flowfabric ")[2].partition("`")[0])
-    assert shell.out(*advice) == f"{old} is open again"
-    assert "runs execute twice" in shell.err
-    shell.out("cancel", run)
-    assert json.loads(shell.out(*advice, "--json")) == {"store": str(old), "lifted": False}
-
-
-@pytest.mark.parametrize(
-    ("words", "url", "code", "message"),
-    [
-        ("", None, USAGE, "Give either"),
-        ("sqlite:///new.db --lift-fence", None, USAGE, "Give either"),
-        ("sqlite:///work.db postgresql://ana:secret@127.0.0.1/shop", None, USAGE, "unrecognized arguments"),
-        ("memory://", None, USAGE, "the target of a copy must be"),
-        ("https://ana:secret@127.0.0.1", None, USAGE, "the target of a copy must be"),
-        ("sqlite:///new.db", "https://127.0.0.1", USAGE, "the source of a copy must be"),
-        ("new.db", None, USAGE, "the target: "),
-        ("postgresql://ana:secret/x@127.0.0.1/shop", None, USAGE, "percent-encoded"),
-        ("postgresql://ana:secret@/shop?host={folder}", None, STORE, "cannot be reached"),
-        ("valkey://ana:secret@/0?socket={folder}/none", None, STORE, "cannot be reached"),
-        ("sqlite:///new.db", "sqlite:///absent.db", STORE, "there is no store at"),
-        ("--lift-fence", "sqlite:///absent.db", STORE, "there is no store at"),
-        ("sqlite:///absent/new.db", None, STORE, "does not exist"),
-        ("sqlite:///cli_app.py", None, STORE, "not a SQLite database"),
-        ("sqlite:///./work.db", None, REFUSED, "is the source itself"),
-    ],
-)
-def test_a_bad_command_line_changes_nothing_and_shows_no_password(shell, words, url, code, message):
-    run = shell.submit("greet", "Ada")
-    assert shell.run("copy", *words.format(folder=shell.folder).split(), url=url) == (code, "")
-    assert message in shell.err
-    assert "secret" not in shell.err
-    assert shell.state(run) == "waiting"
-    assert [path.name for path in shell.folder.glob("*.db")] == ["work.db"]
-
-
 async def test_live_workers_of_any_namespace_are_refused_but_not_expired_ones(source, target):
     async def register(name, now):
         store = store_for(source)
@@ -115,10 +62,10 @@ async def test_live_workers_of_any_namespace_are_refused_but_not_expired_ones(so
 
     await register("dead", host_clock_ms() - 51_000)
     await register("alive", host_clock_ms())
-    before = await content(source)
+    before = await content_of(source)
     with pytest.raises(errors.StateRefusal, match=r"live workers: alive in the namespace other\. Stop"):
-        await move(source, target)
-    assert await content(source) == before
+        await copy(source, target)
+    assert await content_of(source) == before
     assert not await side(target).exists()
 
 
@@ -129,11 +76,11 @@ async def test_a_target_in_use_is_refused_without_being_fenced(tmp_path, monkeyp
     await submit(source)
     async with opened(target) as store:
         await store.commit(written)
-    before = await content(target)
+    before = await content_of(target)
     intercept(monkeypatch, type(side(target).fences), "place", kill)
     with pytest.raises(errors.StateRefusal, match="is in use"):
-        await move(source, target)
-    assert (await is_open(source), await content(target)) == (True, before)
+        await copy(source, target)
+    assert (await is_open(source), await content_of(target)) == (True, before)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -141,9 +88,9 @@ async def test_an_empty_store_can_be_moved_but_not_into_itself(tmp_path, target,
     source = url_of(kind, tmp_path, "source")
     assert await is_open(source)
     with pytest.raises(errors.StateRefusal, match="is the source itself"):
-        await move(source, source)
-    assert (await move(source, target)).records == 0
-    await store_copy.lift_fence(side(source))
+        await copy(source, source)
+    assert (await copy(source, target)).records == 0
+    await procedure.lift_fence(side(source))
     assert (await submit(source, 8))["events"]
 
 
@@ -156,7 +103,7 @@ async def test_a_store_of_an_earlier_format_is_refused_and_not_upgraded(tmp_path
     before = await formats.format_marks(earlier)
     for pair in ((earlier, target), (source, earlier)):
         with pytest.raises(errors.StoreUnusable, match=r"has store format 5.*`flowfabric migrate`"):
-            await move(*pair)
+            await copy(*pair)
     assert await formats.format_marks(earlier) == before
 
 
@@ -166,26 +113,26 @@ async def test_an_unfinished_copy_is_neither_opened_nor_moved_nor_given_to_anoth
 ):
     other = url_of("sqlite", tmp_path, "other")
     before, _ = await submit(source), await submit(other)
-    intercept(monkeypatch, store_copy, "_hand_over", kill)
+    intercept(monkeypatch, procedure, "_hand_over", kill)
     with pytest.raises(Killed):
-        await move(source, target)
-    for call in (store_copy.lift_fence(side(target)), move(target, other), move(other, target)):
+        await copy(source, target)
+    for call in (procedure.lift_fence(side(target)), copy(target, other), copy(other, target)):
         with pytest.raises(errors.StoreUnusable, match=r"a copy of \S+source.db into it has not finished"):
             await call
-    await move(source, target)
-    assert await content(target) == before
+    await copy(source, target)
+    assert await content_of(target) == before
 
 
 @pytest.mark.slow
 async def test_a_fenced_source_is_no_target_and_has_not_moved_to_a_target_that_was_emptied(source, target):
     await submit(source)
-    await move(source, target)
-    with pytest.raises(errors.StoreUnusable, match="has moved it to"):
-        await move(target, source)
+    await copy(source, target)
+    with pytest.raises(errors.StoreUnusable, match="has copied it to"):
+        await copy(target, source)
     await asyncio.to_thread(Path(store_for(target).path).unlink)
     assert await is_open(target)
-    with pytest.raises(errors.StoreUnusable, match="has moved it to"):
-        await move(source, target)
+    with pytest.raises(errors.StoreUnusable, match="has copied it to"):
+        await copy(source, target)
     assert not await is_open(source)
 
 
@@ -206,7 +153,7 @@ async def test_a_fenced_source_is_no_target_and_has_not_moved_to_a_target_that_w
         ("source", "INSERT INTO record VALUES (99, 'a\x1f\x1ffuture', 1, x'80')", "the kind 'future'"),
     ],
 )
-async def test_a_difference_or_a_violation_stops_the_move(monkeypatch, tmp_path, damaged, sql, message):
+async def test_a_difference_or_a_violation_stops_the_copy(monkeypatch, tmp_path, damaged, sql, message):
     source, target = url_of("sqlite", tmp_path, "source"), url_of("sqlite", tmp_path, "target")
     [execution_id] = {one["event"]["execution_id"] for one in (await submit(source))["events"]}
     async with opened(source) as store:
@@ -218,9 +165,9 @@ async def test_a_difference_or_a_violation_stops_the_move(monkeypatch, tmp_path,
     async def damage():
         execute(source if damaged == "source" else target, sql)
 
-    intercept(monkeypatch, transfers, "copy_records" if damaged == "source" else "first_difference", damage)
+    intercept(monkeypatch, content, "copy_records" if damaged == "source" else "first_difference", damage)
     with pytest.raises(errors.FlowFabricError, match=message):
-        await move(source, target)
+        await copy(source, target)
     assert (await is_open(source), await is_open(target)) == (True, False)
 
 
@@ -230,7 +177,7 @@ async def test_a_target_with_another_time_is_refused(tmp_path, monkeypatch, sour
     await submit(source)
     monkeypatch.setattr("flowfabric.stores.clock.host_clock_ms", lambda: host_clock_ms() + shift_ms)
     with pytest.raises(errors.StateRefusal, match=words):
-        await move(source, url_of("valkey", tmp_path, "target"))
+        await copy(source, url_of("valkey", tmp_path, "target"))
     assert await is_open(source)
 
 
@@ -246,13 +193,13 @@ async def test_processes_that_have_a_store_open_cannot_commit_behind_its_fence(t
                 await store.commit(creation(counter(tag=tag)))
 
     async with opened(source) as old, opened(target) as early:
-        intercept(monkeypatch, transfers, "copy_records", lambda: require_stopped(early))
-        await move(source, target)
+        intercept(monkeypatch, content, "copy_records", lambda: require_stopped(early))
+        await copy(source, target)
         await require_stopped(old)
         with suppress(errors.StoreError):  # and no other exception
             await old.last_event()
-    await store_copy.lift_fence(side(source))
-    assert await content(source) == await content(target) == before
+    await procedure.lift_fence(side(source))
+    assert await content_of(source) == await content_of(target) == before
 
 
 @pytest.mark.server
@@ -264,14 +211,14 @@ async def test_a_submission_in_an_open_transaction_is_waited_for_and_not_lost(tm
     await ff.start(scanners=False)
     await connection.execute("BEGIN")
     run = await ff.within(connection).submit("greet", "late")
-    moving = asyncio.create_task(move(source, target))
+    copying = asyncio.create_task(copy(source, target))
     await until(lambda: connection.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"))
     await connection.execute("COMMIT")
     with pytest.raises(errors.StateRefusal, match="has changed since the copy began"):
-        await moving
+        await copying
     await connection.close()
     await ff.stop()
-    assert f"execution/{run.execution_id}" in (await content(source))["records"]
+    assert f"execution/{run.execution_id}" in (await content_of(source))["records"]
 
 
 @pytest.mark.server
@@ -284,8 +231,8 @@ async def test_a_role_that_does_not_own_the_source_is_told_so(tmp_path, target):
         f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {schema}"
     )
     with pytest.raises(errors.StoreUnusable, match="as the role that owns the schema"):
-        await move(source.replace("postgres@", f"{schema}@"), target)
-    assert (await content(source), await is_open(target)) == (before, False)
+        await copy(source.replace("postgres@", f"{schema}@"), target)
+    assert (await content_of(source), await is_open(target)) == (before, False)
 
 
 @pytest.mark.server
@@ -299,10 +246,10 @@ async def test_the_shipped_valkey_user_can_move_a_store_and_no_fence_has_its_pas
         assert server.ask("ACL", "SETUSER", *worker) == b"+OK"
         between = server.url(shards=2).replace("://", "://worker:change-this-password@")
         before = await submit(source)
-        await move(source, between)
-        await move(between, target)
-        assert await content(target) == before
+        await copy(source, between)
+        await copy(between, target)
+        assert await content_of(target) == before
         for fenced in (source, between):
-            assert "change-this" not in (await store_copy.lift_fence(side(fenced))).text
+            assert "change-this" not in (await procedure.lift_fence(side(fenced))).text
     finally:
         server.remove()
