@@ -17,17 +17,18 @@ import logging
 import signal
 from contextlib import ExitStack, contextmanager, nullcontext
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Never, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Never, Self, TypeVar, Unpack, overload
 
 from flowfabric.app import FlowFabric as AsyncFlowFabric
 from flowfabric.client.registry import HandlerRegistry
+from flowfabric.client.sync.app_loop import AppLoop
 from flowfabric.client.sync.engine import Engine, Feed
-from flowfabric.client.sync.portal import NOT_STARTED, Each, Portal, blocking, blocking_twin
+from flowfabric.client.sync.portal import NOT_STARTED, Each, blocking, blocking_twin
 from flowfabric.client.sync.runs import Budget, FlowRun, Quota, Run, Runs
 from flowfabric.client.sync.schedules import Schedule
 from flowfabric.client.transactions import SyncTransaction
 from flowfabric.errors import FlowFabricError, UnusableConnection
-from flowfabric.frameworks.django import task_backend_of
+from flowfabric.frameworks.django import create_task_backends
 from flowfabric.util.arguments import require_one_input
 from flowfabric.util.stop_signals import StopSignals
 from flowfabric.worker.shutdown import SIGNALS
@@ -36,8 +37,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import datetime
     from types import FrameType
-
-    from flask import Flask
 
     from flowfabric._typing import Arguments, Input, NeedsNoInput, TakesInput, TakesTaskAndInput
     from flowfabric.client.approvals import OpenApproval
@@ -57,9 +56,6 @@ __all__ = ["Budget", "Each", "Engine", "Feed", "FlowFabric", "FlowRun", "Quota",
 R = TypeVar("R")
 In = TypeVar("In")
 
-_OPENING_WAIT_S: Final = 10.0
-"""How long a call waits for ``on_start`` functions. It then proceeds, because they may be waiting for it."""
-
 log = logging.getLogger("flowfabric.worker")
 
 
@@ -73,9 +69,8 @@ class FlowFabric(HandlerRegistry):
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
         self._app = self._inner = AsyncFlowFabric(url, **options)
-        self._portal = Portal(self.start, self._start_on_first_use)
-        self._is_kept_started = self._is_opening = self._starts_on_use = False
-        self._flask_app: Flask | None = None
+        self._loop = AppLoop(self._app._engines, create_task_backends)  # noqa: SLF001
+        self._portal = self._loop.portal
         super().__init__(self._app.handlers)
         self._carried = self._app._carried  # noqa: SLF001 - the two apps are one to their users
         self.url = self._app.url
@@ -175,7 +170,7 @@ class FlowFabric(HandlerRegistry):
         Raises:
             RuntimeError: the app is not started; use ``with``.
         """
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         if not self._portal.is_open:
             raise RuntimeError(NOT_STARTED)
         return Engine(self._portal, lambda: self._app.engine)
@@ -187,12 +182,7 @@ class FlowFabric(HandlerRegistry):
             InvalidInput: the URL is not a store URL, or ``FF_WAITPOINT_HMAC_SECRET`` is malformed.
             StoreError: the store is unusable.
         """
-        self._portal.open()
-        try:
-            self._portal.call(lambda: self._app.start(scanners=scanners))
-        except BaseException:
-            self._portal.close()
-            raise
+        self._loop.start(scanners=scanners)
 
     def on_start(self, function: Callable[[], R]) -> Callable[[], R]:
         """Register a function to run whenever the app opens its store.
@@ -207,45 +197,7 @@ class FlowFabric(HandlerRegistry):
         Calls nest: if ``start`` was called several times, the store stays open until ``stop`` has been called
         as many times.
         """
-        self._portal.require_outside()
-        try:
-            if self._portal.is_running and self._portal.has_users:
-                self._portal.call(self._app.stop)
-        finally:
-            self._portal.close()
-            self._is_kept_started &= self._portal.has_users
-
-    def _start_on_first_use(self) -> None:
-        """Start a framework's app if it is not running, since a view or a task cannot use ``with``."""
-        engines, lock = self._app._engines, self._portal.start_lock  # noqa: SLF001
-        # Wait for another thread's first use, since this call may need the budgets of its `on_start`.
-        if self._is_opening and not engines.is_kept_open() and lock.acquire(timeout=_OPENING_WAIT_S):
-            lock.release()
-        if engines.find() is not None:
-            return
-        with lock:
-            is_unused = not self._portal.has_users
-        if is_unused and (
-            self._starts_on_use or self._flask_app is not None or task_backend_of(self) is not None
-        ):
-            self._keep_started()
-
-    def _keep_started(self) -> None:
-        """Start the app without background duties until ``_stop_keeping``, unless that has been done."""
-        with self._portal.start_lock:
-            if not self._is_kept_started:
-                self._is_opening = self._app._engines.find() is None  # noqa: SLF001
-                try:
-                    self.start(scanners=False)
-                finally:
-                    self._is_opening = False
-                self._is_kept_started = True
-
-    def _stop_keeping(self) -> None:
-        with self._portal.start_lock:
-            was_kept, self._is_kept_started = self._is_kept_started, False
-        if was_kept:
-            self.stop()
+        self._loop.stop()
 
     def __enter__(self) -> Self:
         self.start()
@@ -338,7 +290,7 @@ class FlowFabric(HandlerRegistry):
 
     def flow_run(self, flow_id: str) -> FlowRun:
         """Return a handle to a flow that this or another process has submitted."""
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         return FlowRun(self._portal, self._app.flow_run(flow_id))
 
     def within(self, connection: PlainConnection) -> SyncTransaction:
@@ -349,7 +301,7 @@ class FlowFabric(HandlerRegistry):
         Raises:
             UnusableConnection: the connection is async, or cannot be used with the app's store.
         """
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         transaction: object = self._app.within(connection)
         if not isinstance(transaction, SyncTransaction):
             raise UnusableConnection("flowfabric.sync needs a synchronous connection, but got an async one.")
@@ -369,7 +321,7 @@ class FlowFabric(HandlerRegistry):
         self, execution_id: str | None = None, *, idempotency_key: str | None = None, result_type: Any = Any
     ) -> Run[Any]:
         """Return a handle to the run with the given id or idempotency key, submitted by any process."""
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         return Run(
             self._portal,
             self._app.run(execution_id, idempotency_key=idempotency_key, result_type=result_type),
@@ -394,7 +346,7 @@ class FlowFabric(HandlerRegistry):
         If ``of`` is a person's name, list only the approvals that this person can answer and has not
         answered.
         """
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         return Each(self._portal, self._app.approvals(of=of), is_journalled=True)
 
     def declarations(self, kind: str | None = None) -> list[Declaration]:
@@ -451,12 +403,12 @@ class FlowFabric(HandlerRegistry):
 
     def budget(self, name: str) -> Budget:
         """Return a handle to the named budget, to read, report, release or reset usage and change limits."""
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         return Budget(self._portal, self._app.budget(name))
 
     def quota(self, name: str) -> Quota:
         """Return a handle to the named quota policy."""
-        self._start_on_first_use()
+        self._loop.start_if_first_use()
         return Quota(self._portal, self._app.quota(name))
 
     def schedule(self, name: str) -> Schedule:

@@ -89,6 +89,15 @@ class Engines:
         other = max(self._other_states(), key=lambda started: started.owner.is_alive, default=None)
         return None if other is None else other.engine
 
+    def owner(self) -> OwnerLoop | None:
+        """Return the event loop of the engine that ``find`` returns, if that loop runs in this process."""
+        owner: OwnerLoop | None = getattr(self.find(), "_owner", None)
+        return owner if owner is not None and owner.is_alive else None
+
+    def run_in(self, loop: asyncio.AbstractEventLoop | None) -> bool:
+        """Return whether an event loop has an engine of its own."""
+        return loop in self._started and self._started[loop].engine is not None
+
     def now(self) -> AnyEngine:
         """Return the current engine, for a handle that may outlive the engine that it was created with.
 

@@ -107,14 +107,13 @@ def load_django_project() -> None:
             config.tasks_imported()
 
 
-def task_backend_of(app: object) -> Any:
-    """Return the backend in Django's ``TASKS`` that has this sync app, or None."""
+def create_task_backends() -> None:
+    """Create the backends in Django's ``TASKS``, so that each connects its app. Django does that lazily."""
     registry = getattr(sys.modules.get("django.apps"), "apps", None)
-    if registry is None or not registry.models_ready:
-        return None
-    framework = "django.tasks" if import_module("django").VERSION >= (6, 0) else "django_tasks"
-    backends = import_module(framework).task_backends.all() if find_spec(framework) else ()
-    return next((backend for backend in backends if getattr(backend, "ff", None) is app), None)
+    if registry is not None and registry.models_ready:
+        framework = "django.tasks" if import_module("django").VERSION >= (6, 0) else "django_tasks"
+        if find_spec(framework):
+            import_module(framework).task_backends.all()
 
 
 def active_locale() -> Locale | None:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from flask import Flask
 
 from flowfabric.frameworks.flask_contexts import flask_app
 from flowfabric.frameworks.flask_sessions import own_app_context, watch_sessions
-from flowfabric.handlers.dependencies import Depends, app_dependencies
+from flowfabric.handlers.dependencies import Depends
+from flowfabric.integrations.access import access_to
 from flowfabric.sync import FlowFabric
 
 __all__ = ["init_app"]
+
+_LATEST: Final = "_flowfabric_flask_app"
 
 
 def init_app(ff: FlowFabric, app: Flask) -> None:
@@ -29,8 +33,7 @@ def init_app(ff: FlowFabric, app: Flask) -> None:
         raise TypeError(f"init_app takes a flowfabric.sync.FlowFabric and a Flask app, but got {given}.")
 
     def application_context() -> Iterator[None]:
-        latest = ff._flask_app  # noqa: SLF001
-        assert latest is not None
+        latest = vars(ff)[_LATEST]
         token = flask_app.set(latest)
         try:
             with own_app_context(latest):
@@ -39,8 +42,9 @@ def init_app(ff: FlowFabric, app: Flask) -> None:
             flask_app.reset(token)
 
     watch_sessions()
-    if ff._flask_app is None:  # noqa: SLF001
+    access = access_to(ff)
+    if _LATEST not in vars(ff):
         # It comes first, so that the other providers can use the context.
-        first = app_dependencies([Depends(application_context)])
-        ff._app._dependencies = first + ff._app._dependencies  # noqa: SLF001
-    ff._flask_app = app  # noqa: SLF001
+        access.add_first_dependency(Depends(application_context))
+    vars(ff)[_LATEST] = app
+    access.open_on_first_use()

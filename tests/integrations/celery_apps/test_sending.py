@@ -1,5 +1,6 @@
 """How a message becomes a run, and what is refused by name."""
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -184,6 +185,25 @@ async def test_an_async_view_can_send_whether_or_not_its_app_is_started(app, tmp
     app.send_task("job")
     await until(ff.runs().count)
     await ff.stop()
+    await ff.stop()
+
+
+async def test_a_sync_app_works_after_an_async_view_has_sent_the_first_message(app, tmp_path):
+    ff = sync.FlowFabric(f"sqlite:///{tmp_path}/work.db")
+    attach(app, ff)
+    app.send_task("job")
+    assert await asyncio.to_thread(lambda: ff.runs().count()) == 1
+    ff.stop()
+
+
+async def test_a_message_opens_a_store_that_the_program_has_closed(app, tmp_path):
+    ff = FlowFabric(f"sqlite:///{tmp_path}/work.db")
+    attach(app, ff)
+    app.send_task("job")
+    await ff.stop()
+    async with ff:
+        app.send_task("job")
+        assert await ff.runs().count() == 2
     await ff.stop()
 
 

@@ -70,6 +70,11 @@ class Portal:
         return self._thread is not None
 
     @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop, or None if the portal is closed."""
+        return None if self._owner is None else self._owner.loop
+
+    @property
     def has_users(self) -> bool:
         """Whether an ``open`` of this process has not been followed by a completed ``close``."""
         return self._users > self._is_kept_open

@@ -70,7 +70,7 @@ def attach(
     attachment = Attachment(app, ff, options)
     install_sender(attachment)
     install_control(attachment)
-    attachment.store.app._extensions["celery"] = _Extension(attachment)  # noqa: SLF001 - not for users
+    attachment.access.add_extension("celery", _Extension(attachment))
 
 
 class _Extension:

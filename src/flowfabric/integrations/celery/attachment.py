@@ -14,7 +14,7 @@ from celery.exceptions import ImproperlyConfigured
 from flowfabric import app as async_app
 from flowfabric import sync
 from flowfabric.errors import InvalidInput
-from flowfabric.integrations.celery.store_calls import StoreCalls
+from flowfabric.integrations.access import access_to
 from flowfabric.util.arguments import refusal, require
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class Attachment:
 
     Attributes:
         celery: the Celery app.
-        store: the access to the FlowFabric app.
+        access: the access to the FlowFabric app.
         home: the module whose import has made the call, and the call's position among that module's.
         worker: the sender of Celery's worker signals, once this process has loaded the tasks.
         handlers: the names of the handlers that the integration has registered.
@@ -75,7 +75,9 @@ class Attachment:
             )
         vars(celery)[_MARK] = vars(ff)[_MARK] = self
         self.celery: Any = celery
-        self.store, self.options = StoreCalls(ff), options
+        self.access, self.options = access_to(ff), options
+        self.access.open_on_first_use()
+        self.access.close_for_forks()
         self.worker: Any = None
         self.handlers: set[str] = set()
         for name in () if earlier is None else earlier.handlers:

@@ -24,6 +24,7 @@ from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.contracts.states import PublicState
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import ID_TAG, report_kind
+from flowfabric.integrations.celery.store_calls import call_store
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -103,7 +104,7 @@ def install_control(attachment: Attachment) -> None:
 
 
 def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> None:
-    app, idle = attachment.store.app, list[str]()
+    app, idle = attachment.access.app, list[str]()
 
     async def revoke_one(engine: AnyEngine, task_id: str) -> None:
         for reason in (REVOKED, TERMINATED) if terminate else (REVOKED,):
@@ -131,7 +132,7 @@ def _revoke(attachment: Attachment, task_ids: list[str], *, terminate: bool) -> 
             await asyncio.gather(*(revoke_one(engine, one) for one in task_ids[first : first + IDS_AT_ONCE]))
 
     try:
-        attachment.store.call(revoke_all)
+        call_store(attachment.access, revoke_all)
     except errors.StoreError as error:
         raise OperationalError(str(error)) from error
     for task_id in idle:

@@ -125,18 +125,18 @@ class Execution:
         if end is not None:
             return end
         hard_s, soft_s = self._delivery.time_limits
-        app = self._attachment.store.app
-        holding = Held(self.held.task_id, self.held.retries, holds_all=self._attachment.store.is_private)
+        access = self._attachment.access
+        holding = Held(self.held.task_id, self.held.retries, holds_all=access.is_private)
         name, context = self._delivery.task.name, self._delivery.context
         arriving = cast("Attachment", InProcess(self._attachment))
         call = partial(_trace_in_process, arriving, name, context, soft_s, holding)
-        tracing: Tracing | None = app.tracing
+        tracing: Tracing | None = access.app.tracing
         self.process_call = asyncio.create_task(
             pool.processes.call(
                 call,
                 None if hard_s is None else max(round(hard_s * 1_000), 1),
                 nullcontext if tracing is None else tracing.for_process(),
-                app._carried.for_process(self._attachment.home[0]),  # noqa: SLF001 - the worker's own
+                access.carried.for_process(self._attachment.home[0]),
                 partial(self.leased.keep_log, branch=None),
             )
         )

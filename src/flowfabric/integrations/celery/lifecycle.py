@@ -6,17 +6,14 @@ import atexit
 import logging
 import os
 import socket
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
 
-from flowfabric.engine.event_loop import running_loop
 from flowfabric.frameworks.django import call_and_close
+from flowfabric.integrations.access import call_outside_loop
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.attachment import find_attachment
-from flowfabric.integrations.celery.store_calls import waiting_loop
 
 if TYPE_CHECKING:
     from flowfabric.integrations.celery.attachment import Attachment
@@ -44,16 +41,9 @@ class WorkerView:
 
 def load_worker(attachment: Attachment) -> None:
     """Import the tasks and send the start signals, unless this process has done that."""
-    if attachment.worker is not None:
-        return
-    if (loop := running_loop()) is None:
-        call_and_close(_load, attachment)
-        return
-    # Django refuses its database in an event loop.
-    context = copy_context()
-    context.run(waiting_loop.set, loop)
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(context.run, call_and_close, _load, attachment).result()
+    if attachment.worker is None:
+        # Django refuses its database in an event loop.
+        call_outside_loop(lambda: call_and_close(_load, attachment))
 
 
 def _load(attachment: Attachment, *, is_pool_process: bool = False) -> None:

@@ -51,7 +51,7 @@ class Runs:
     """
 
     def __init__(self, pool: Pool) -> None:
-        self.pool, self._attachment, self._app = pool, pool.attachment, pool.attachment.store.app
+        self.pool, self._attachment, self._app = pool, pool.attachment, pool.attachment.access.app
         self.running: dict[Execution, float] = {}
         self._warned: set[Execution] = set()
 

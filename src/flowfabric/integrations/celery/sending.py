@@ -17,6 +17,7 @@ from flowfabric import errors
 from flowfabric.contracts.policy import ExecutionPolicy, FailureHook
 from flowfabric.integrations.celery import internals
 from flowfabric.integrations.celery.messages import ID_TAG, Message, message_of, report_kind
+from flowfabric.integrations.celery.store_calls import call_store
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -146,7 +147,7 @@ def _publish(
             tried += 1
 
     try:
-        attachment.store.call(submit)
+        call_store(attachment.access, submit)
     except errors.StoreError as error:
         raise OperationalError(str(error)) from error  # Applications catch this for a broker's outage.
 
@@ -156,7 +157,7 @@ async def creation_of(
 ) -> CreateExecutionArgs:
     """Return the command that submits a message."""
     hook = FailureHook(kind=report_kind(message.queue), lane_id=message.queue)
-    [command] = await attachment.store.app._submissions.creations(  # noqa: SLF001 - `submit` mints a new id
+    [command] = await attachment.access.submissions.creations(
         engine,
         message.headers["task"],
         [msgspec.to_builtins(message)],

@@ -49,7 +49,7 @@ class Service:
 
     def __init__(self, attachment: Attachment, options: dict[str, Any], default_lanes: set[str]) -> None:
         load_worker(attachment)
-        self._attachment, self._ff, app = attachment, attachment.store.app, attachment.celery
+        self._attachment, self._ff, app = attachment, attachment.access.app, attachment.celery
         require_supported(app)
         in_processes, size = settings.pool_of(attachment, options)
         max_runs = options.get("max_process_runs") or app.conf.worker_max_tasks_per_child or None

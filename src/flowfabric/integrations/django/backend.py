@@ -37,6 +37,7 @@ from flowfabric.contracts.states import PublicState
 from flowfabric.core.instants import moment_of
 from flowfabric.engine.ids import new_execution_id
 from flowfabric.engine.outages import reading_values
+from flowfabric.integrations.access import access_to
 from flowfabric.reruns.calls import engine_code
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
@@ -116,32 +117,27 @@ class FlowFabricBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}]['OPTIONS'] must set either 'url' or 'app', not both, "
                 "and 'app' must be the import path of a flowfabric.sync.FlowFabric instance."
             )
-        if options.strict is not None:
-            app._app._strict = options.strict  # noqa: SLF001
-        app._app._warnings.ignored |= ignored  # noqa: SLF001
         self.ff = _apps.setdefault((alias, options), app)
+        self._access = access_to(self.ff)
+        self._access.configure(strict=options.strict, ignore_warnings=ignored)
+        self._access.open_on_first_use()
 
     @property
     def database(self) -> str | None:
         """The alias of the database that holds the store, or None. A simulation has a store of its own."""
-        return None if self._is_simulated else self._options.database
-
-    @property
-    def _is_simulated(self) -> bool:
-        return self.ff._app._engines.simulated is not None  # noqa: SLF001
+        return None if self._access.is_simulated else self._options.database
 
     def started(self) -> FlowFabric:
         """Return the FlowFabric app, opening its store on first use.
 
         The store is not opened earlier, because a web server may not have forked its processes yet.
         """
-        if not self._is_simulated:
-            self.ff._keep_started()  # noqa: SLF001
+        self._access.open()
         return self.ff
 
     def stop(self) -> None:
         """Close the store. Web processes need not call this, because enqueued tasks are already committed."""
-        self.ff._stop_keeping()  # noqa: SLF001
+        self._access.close()
 
     def validate_task(self, task: base.Task) -> None:
         """Validate a task and register its handler. Django calls this when the task is declared."""
@@ -187,7 +183,7 @@ class FlowFabricBackend(BaseTaskBackend):
         ff, database = self.started(), self.database
         if database is None:
             # The carried variables may change before the commit, so their values are checked and kept now.
-            options["tags"] = ff._carried.tags({})  # noqa: SLF001
+            options["tags"] = self._access.carried.tags({})
             _require_submittable(ff, task.module_path, call, options)
             submit = _unjournalled(lambda: ff.submit(task.module_path, call, **options))
             transaction.on_commit(partial(copy_context().run, submit))
@@ -206,7 +202,7 @@ class FlowFabricBackend(BaseTaskBackend):
             )
             if queue in lanes:
                 return
-        with self.ff._app._warnings.applied():  # noqa: SLF001
+        with self._access.warnings.applied():
             warn(
                 log,
                 Code.QUEUE_UNDECLARED,
@@ -323,8 +319,8 @@ def backend_of(alias: str) -> FlowFabricBackend:
 
 def check_as_stored(ff: FlowFabric, command: CreateExecutionArgs) -> None:
     """Check a submission against the store's limits, which apply to its input after the app's codecs."""
-    if (codecs := ff._app._codecs) is not None:  # noqa: SLF001
-        command = ff._portal.call(partial(codecs.encode_command, command))  # noqa: SLF001
+    if (codecs := access_to(ff).codecs) is not None:
+        command = access_to(ff).call(partial(codecs.encode_command, command))
     check(command)
 
 
@@ -352,11 +348,11 @@ def _storable(ff: FlowFabric, value: Any) -> Any:
     """Return a task's result as it will be stored, or raise before ``task_finished`` reports a success."""
     value = json.loads(json.dumps(normalize_json(value)))  # Keys become strings, as in a JSONField.
     data, encoding = encode_value(value)
-    codecs = ff._app._codecs  # noqa: SLF001
+    codecs = access_to(ff).codecs
     if codecs is None or codecs.offload is None:
         if codecs is not None and len(data) > RESULT_BYTES_MAX // 2:
             # Near the limit, it matters whether the codecs shrink the result or add to it.
-            data, _ = ff._portal.call(partial(codecs.encode, data, encoding))  # noqa: SLF001
+            data, _ = access_to(ff).call(partial(codecs.encode, data, encoding))
         require_size(data, RESULT_BYTES_MAX, "the result")
     return value
 

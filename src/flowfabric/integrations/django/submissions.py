@@ -18,6 +18,7 @@ from flowfabric.contracts.executions import ExecutionDuplicate
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import require_handler, unbound
 from flowfabric.handlers.overlap import is_queued
+from flowfabric.integrations.access import access_to
 from flowfabric.integrations.django.backend import backend_of, check_as_stored
 from flowfabric.reruns.calls import engine_code
 from flowfabric.util.arguments import require_one_input
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from flowfabric.client.submissions import SubmitOptions
     from flowfabric.handlers import Handler, Target
 
-# ruff: noqa: SLF001 - a submission is built now and sent later, for which the app has no public methods
+# ruff: noqa: SLF001 - a pending run is completed here, once its transaction has committed
 
 R = TypeVar("R")
 In = TypeVar("In")
@@ -128,7 +129,7 @@ def submit(  # type: ignore[misc]
         with transaction.atomic(using=database):
             run = ff.within(connections[database].connection).submit(handler, input, **options)
         _uncommitted_names(database).update(filter(None, (run.execution_id, options.get("idempotency_key"))))
-        return sync.Run(ff._portal, run)
+        return access_to(ff).blocking(run)
 
 
 @overload
@@ -190,18 +191,16 @@ def _submit_on_commit(
     ff: sync.FlowFabric, handler: Handler[..., Any] | str, value: Any, options: SubmitOptions
 ) -> sync.Run[Any]:
     """Build and check a submission while the transaction can still roll back, and send it afterwards."""
-    app = ff._app
-    [command] = ff._portal.call(lambda: app._submissions.creations(app.engine, handler, [value], options))
+    access = access_to(ff)
+    [command] = access.call(
+        lambda: access.submissions.creations(access.app.engine, handler, [value], options)
+    )
     check_as_stored(ff, command)
     may_get_another_id = command.idempotency_key or command.declared_parts or not is_queued(command.overlap)
-    pending: _PendingRun[Any] = _PendingRun(
-        app._engine_of_runs,
-        None if may_get_another_id else command.execution_id,
-        app.namespace,
-        result_type=app._submissions.result_type(handler),
-        handlers=app.handlers,
+    pending: _PendingRun[Any] = access.new_run(
+        _PendingRun, handler, None if may_get_another_id else command.execution_id
     )
-    run = sync.Run(ff._portal, pending)
+    run = access.blocking(pending)
     pending._proposed_id = command.execution_id
     names = {name for name in (command.execution_id, command.idempotency_key) if name}
     unsent = _uncommitted_names(DEFAULT_DB_ALIAS)

@@ -10,6 +10,7 @@ from flowfabric.cli.hash_seed import HashSeedAdoption
 from flowfabric.contracts.durations import parse_duration_ms
 from flowfabric.errors import FlowFabricError
 from flowfabric.frameworks.django import load_django_project
+from flowfabric.integrations.access import access_to
 from flowfabric.integrations.django.backend import FlowFabricBackend
 
 if django.VERSION >= (6, 0):
@@ -58,7 +59,7 @@ class Command(BaseCommand):
         lanes = options["queues"].split(",") if options["queues"] else sorted(every_lane)
         try:
             if self._called_from_command_line:
-                HashSeedAdoption("flowfabric_worker").after_import(backend.ff._app)  # noqa: SLF001
+                HashSeedAdoption("flowfabric_worker").after_import(access_to(backend.ff).app)
             self.stdout.write(f"Queues: {', '.join(lanes)}. Tasks: {', '.join(sorted(handlers))}.")
             backend.ff.run_worker(
                 handle_signals=True,

@@ -1,0 +1,90 @@
+"""The event loop in which an app runs for blocking callers, and the start that an app's first use makes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from flowfabric.client.sync.portal import Portal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from flowfabric.client.engines import Engines
+
+OPENING_WAIT_S: Final = 10.0
+"""How long a call waits for ``on_start`` functions. It then proceeds, because they may be waiting for it."""
+
+
+class AppLoop:
+    """An event loop in a thread of its own, which runs while the app is started in it.
+
+    Args:
+        engines: the app's engines.
+        find_users: a function that is called before a call finds the app stopped, and may still set
+            ``starts_on_use``.
+
+    Attributes:
+        starts_on_use: whether a call starts the app if it is not running, since a framework's view or task
+            cannot use ``with``.
+    """
+
+    def __init__(self, engines: Engines, find_users: Callable[[], None] = lambda: None) -> None:
+        self.portal = Portal(self.start, self.start_if_first_use)
+        self.starts_on_use = self._is_kept = self._is_opening = False
+        self._engines, self._find_users = engines, find_users
+
+    def start(self, *, scanners: bool = True) -> None:
+        """Start the loop and the app, or count a further use of them."""
+        self.portal.open()
+        try:
+            self.portal.call(lambda: self._engines.start(scanners=scanners))
+        except BaseException:
+            self.portal.close()
+            raise
+
+    def stop(self) -> None:
+        """Undo one ``start``."""
+        self.portal.require_outside()
+        try:
+            if self.portal.is_running and self.portal.has_users:
+                self.portal.call(self._engines.stop)
+        finally:
+            self.portal.close()
+            self._is_kept &= self.portal.has_users
+
+    def start_if_first_use(self) -> None:
+        """Start the app and keep it started, if it is not running and ``starts_on_use``."""
+        engines, lock = self._engines, self.portal.start_lock
+        # Wait for another thread's first use, since this call may need the budgets of its `on_start`.
+        if self._is_opening and not engines.is_kept_open() and lock.acquire(timeout=OPENING_WAIT_S):
+            lock.release()
+        if engines.find() is not None:
+            return
+        with lock:
+            is_unused = not self.portal.has_users
+        if is_unused and not self.starts_on_use:
+            self._find_users()
+        if is_unused and self.starts_on_use:
+            self.keep_started()
+
+    def keep_started(self) -> None:
+        """Start the app without background duties until ``stop_keeping``, unless that has been done."""
+        if self._engines.is_kept_open():
+            return
+        with self.portal.start_lock:
+            # A fork ends the loop, and an async app's `stop` its engine.
+            if not (self._is_kept and self.portal.is_running and self._engines.run_in(self.portal.loop)):
+                self._is_opening = self._engines.find() is None
+                try:
+                    self.start(scanners=False)
+                finally:
+                    self._is_opening = False
+                self._is_kept = True
+
+    def stop_keeping(self) -> None:
+        """Undo ``keep_started``, if it is in force."""
+        self.portal.require_outside()
+        with self.portal.start_lock:
+            was_kept, self._is_kept = self._is_kept, False
+        if was_kept:
+            self.stop()
