@@ -16,7 +16,7 @@ from hypothesis import settings
 from flowfabric.cli import parser
 from flowfabric.util.user_warnings import WarningLog
 from flowfabric.worker import worker
-from tests.support import schemas
+from tests.support import clocks, schemas
 from tests.support.simulations import ff, sim, sim_backend, sim_url, simulating  # noqa: F401 - fixtures
 
 pytest_plugins = [
@@ -100,6 +100,7 @@ def pytest_collection_finish():
 
 
 def pytest_runtest_logfinish():
+    clocks.restore()
     schemas.release()
 
 
