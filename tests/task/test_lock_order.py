@@ -8,6 +8,7 @@ import pytest
 from flowfabric import Debounce, FlowFabric, Task, errors
 from flowfabric.contracts import PauseExecutionArgs
 from flowfabric.core.records import Execution, key_for
+from flowfabric.testing import ManualClock
 from tests.support.simulations import START, everywhere
 
 pytestmark = pytest.mark.slow
@@ -113,9 +114,13 @@ async def test_a_timer_that_the_engine_remembers_does_not_overtake_an_older_one(
         seen.append(version)
 
     async with ff, ff.worker():
-        due = datetime.now(UTC) + timedelta(seconds=0.5)
+        clock = ManualClock(await ff.engine.now())
+        clock.attach(ff.engine.store)
+        due = datetime.fromtimestamp((clock.now_ms + 500) / 1_000, UTC)
         older = await ff.submit(index, 0, delay=due)
-        await asyncio.sleep(0.25)
+        await asyncio.sleep(0.25)  # The duty sees the older timer, and waits for it.
+        clock.advance(250)
         newer = await ff.submit(index, 1, delay=due)
+        clock.advance(250)
         await asyncio.gather(older.result(), newer.result())
     assert seen == [0, 1]

@@ -17,6 +17,8 @@ from flowfabric.server import ServerOptions, Service, make_app
 from flowfabric.testing import crash_at_each_step, simulate
 from flowfabric.worker.runs.dry_run import dry_run
 from tests.app.clients import explain, stranger
+from tests.support.clocks import LIMIT_S, skip_time
+from tests.support.polling import until
 from tests.support.simulations import everywhere, on
 
 
@@ -163,7 +165,7 @@ async def test_a_waiting_run_holds_no_worker_and_explain_names_the_holder(ff, si
 async def test_the_next_run_begins_only_when_the_thread_of_a_stopped_holder_has_ended(ff, ending):
     log, began, go_on = [], threading.Event(), threading.Event()
 
-    @ff.handler(lock="a", **({"timeout": 1, "retries": 1} if ending != "cancel" else {}))
+    @ff.handler(lock="a", **({"timeout": LIMIT_S, "retries": 1} if ending != "cancel" else {}))
     def block(task: SyncTask):
         if not task.attempt:
             began.set()
@@ -174,11 +176,12 @@ async def test_the_next_run_begins_only_when_the_thread_of_a_stopped_holder_has_
     async def follow():
         log.append("next")
 
-    async with ff, ff.worker(lease_ttl_ms=3_000):
+    async with ff, ff.worker():
         first, second = await ff.submit(block), await ff.submit(follow)
         await asyncio.to_thread(began.wait, 60)
         if ending == "cancel":
             await first.cancel()
+        skip_time()  # to the timeout, or to the renewal that finds the cancellation
         await first.wait()
         with pytest.raises(TimeoutError):
             await second.result(timeout=0.5)
@@ -604,25 +607,37 @@ async def test_a_replayed_parent_does_not_repeat_the_steps_of_a_child_whose_stat
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", ["step", "two attempts"])
 async def test_the_next_run_waits_for_every_thread_that_a_timeout_has_left(limit):
-    ff, events, release = FlowFabric("memory://"), [], threading.Event()
+    ff, events, begun = FlowFabric("memory://"), [], set()
+    may_end = {"long": threading.Event(), "short": threading.Event()}
 
-    def work(is_long):
-        release.wait(30 if is_long else 0.4)
-        events.append("long" if is_long else "short")
+    def work(name):
+        begun.add(name)
+        may_end[name].wait(60)
+        events.append(name)
 
     @ff.handler(
         lock="a",
-        **({} if limit == "step" else {"timeout": 0.2, "retries": 1, "backoff": FixedBackoff(delay_ms=10)}),
+        **(
+            {}
+            if limit == "step"
+            else {"timeout": LIMIT_S, "retries": 1, "backoff": FixedBackoff(delay_ms=10)}
+        ),
     )
     def slow(task: SyncTask) -> None:
-        task.with_options(timeout=0.2 if limit == "step" else None).step("work", work, task.attempt == 0)
+        name = "short" if task.attempt else "long"
+        task.with_options(timeout=LIMIT_S if limit == "step" else None).step("work", work, name)
 
     following = ff.handler(lock="a", name="following")(lambda: events.append("next"))
     async with ff, ff.worker():
         run, later = await ff.submit(slow), await ff.submit(following)
+        for name in ["long"] if limit == "step" else ["long", "short"]:
+            await until(lambda name=name: name in begun)
+            skip_time()
         await run.wait()
-        await asyncio.sleep(0.8)
-        release.set()
+        may_end["short"].set()
+        await until(lambda: limit == "step" or "short" in events)
+        await asyncio.sleep(0.6)  # in which the next run must not begin
+        may_end["long"].set()
         await later.result(timeout=30)
     assert events[-2:] == ["long", "next"]
 

@@ -9,7 +9,8 @@ from flowfabric import Task, errors
 from flowfabric.contracts.spending import ReserveUsageArgs, SettleUsageArgs
 from flowfabric.task.calls import reservations
 from flowfabric.task.leases.engine import LeasedEngine
-from tests.worker.stage import working
+from tests.support.clocks import LIMIT_S, skip_time
+from tests.worker.stage import PATIENCE_S, working
 
 pytestmark = pytest.mark.realtime
 
@@ -46,6 +47,12 @@ class Network:
             await asyncio.sleep(0)
 
 
+@pytest.fixture(autouse=True)
+def _patient_hand_over(monkeypatch):
+    """A worker would otherwise abandon a handler after two seconds."""
+    monkeypatch.setattr("flowfabric.worker.worker.HAND_OVER_S", 3_600)
+
+
 @pytest.fixture
 async def network(app, monkeypatch):
     network, sender_of = Network(), LeasedEngine._sender_of
@@ -59,7 +66,7 @@ async def network(app, monkeypatch):
             await task.race(task.step("cache", network.is_reserved.wait), task.step("pay", network.pay, task))
         elif way == "step timeout":
             with suppress(TimeoutError, errors.FlowFabricError):
-                await task.with_options(timeout=0.5).step("pay", network.pay, task)
+                await task.with_options(timeout=LIMIT_S).step("pay", network.pay, task)
         else:
             await network.pay(task)
 
@@ -70,7 +77,7 @@ async def network(app, monkeypatch):
 
 @pytest.mark.parametrize("way", ["lost race", "step timeout", "cancelled", "cancelled twice", "hand-over"])
 async def test_a_release_follows_the_answer_to_its_reservation(app, network, monkeypatch, way):
-    monkeypatch.setattr(reservations, "ANSWER_S", 20)
+    monkeypatch.setattr(reservations, "ANSWER_S", 3_600)
 
     async def answer():
         await network.until_cancelled()
@@ -80,12 +87,14 @@ async def test_a_release_follows_the_answer_to_its_reservation(app, network, mon
         network.may_answer.set()
         await network.is_released.wait()
 
-    async with asyncio.timeout(20), asyncio.TaskGroup() as group, working(app, lease_ttl_ms=3_000):
+    async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as group, working(app):
         answering = group.create_task(answer())
         run = await app.submit("ask", way)
         await network.is_reserved.wait()
         if way.startswith("cancelled"):
             await run.cancel()
+        if way.startswith("cancelled") or way == "step timeout":
+            skip_time()  # to the renewal that finds the cancellation, or to the timeout
         if way != "hand-over":
             await answering
     assert network.order == ["answer", "release"]

@@ -8,6 +8,7 @@ import pytest
 
 from flowfabric import Fatal, SyncTask, Task
 from flowfabric.reruns.branches import current_branch
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import block_until, until
 from tests.support.simulations import everywhere
 
@@ -57,6 +58,10 @@ class Trip:
 
     async def hang(self):
         await asyncio.Event().wait()
+
+    async def outlast_limit(self):
+        skip_time()
+        await self.hang()
 
     async def outlast_group(self):
         await until(lambda: current_branch().is_stopped)
@@ -186,9 +191,9 @@ async def the_steps_timeout_passes(t):
     await t.leg("a", t.hang, timeout=0.01)
 
 
-@program("+a", "a", timeout=0.5)
+@program("+a", "a", timeout=LIMIT_S)
 async def the_attempts_timeout_passes(t):
-    await t.leg("a", t.hang)
+    await t.leg("a", t.outlast_limit)
 
 
 @program("+a +b -b", "a")
@@ -305,7 +310,7 @@ async def a_race_is_lost_and_the_run_completes(t):
 
 @program("+a +a -a")
 async def the_next_try_succeeds_after_a_timeout(t):
-    await t.leg("a", lambda: t.hang() if len(t.log) == 1 else t.meet(), timeout=0.05, retries=1)
+    await t.leg("a", lambda: t.outlast_limit() if len(t.log) == 1 else t.meet(), timeout=LIMIT_S, retries=1)
     await t.fail()
 
 

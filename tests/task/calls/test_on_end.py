@@ -11,6 +11,7 @@ import pytest
 from flowfabric import Depends, Ending, Fatal, FlowFabric, SyncTask, Task, errors
 from flowfabric.contracts import CompleteExecutionArgs
 from flowfabric.testing import Stuck
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.simulations import everywhere, on
 
 
@@ -113,13 +114,17 @@ async def test_the_outcome_is_fixed_once_a_function_has_started(ff, sim, did, di
 
 @pytest.mark.realtime
 async def test_the_attempts_timeout_does_not_stop_a_function(ff, did):
-    @ff.handler(timeout=1)
+    async def release():
+        skip_time()
+        await asyncio.sleep(0.3)
+
+    @ff.handler(timeout=LIMIT_S)
     async def job(task: Task):
         did.append("run")
-        await task.on_end("release", asyncio.sleep, 1.3)
+        await task.on_end("release", release)
 
     async with ff, ff.worker():
-        await (await ff.submit(job)).result(20)
+        await (await ff.submit(job)).result(60)
     assert did == ["run"]
 
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import Task
+from tests.support.clocks import LIMIT_S, skip_time
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -37,8 +38,13 @@ async def raises():
 async def is_quick(): ...
 
 
+async def returns_after_the_limit():
+    skip_time()
+    await returns()
+
+
 def makes_coroutine():
-    return returns()
+    return returns_after_the_limit()
 
 
 @pytest.mark.parametrize(
@@ -48,7 +54,7 @@ def makes_coroutine():
         (returns, 0.05, "returned", 1),
         (raises, 0.05, "ValueError", 1),
         (times_out_itself, 0.05, "TimeoutError", 1),
-        (makes_coroutine, 1, "returned", 1),
+        (makes_coroutine, LIMIT_S, "returned", 1),
         (int, 60, "returned", 0),
         (hangs, 0.05, "TimeoutError", 0),
         (is_quick, 60, "returned", 0),

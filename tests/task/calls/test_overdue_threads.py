@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import Task
+from tests.support.clocks import LIMIT_S, skip_time
 
 pytestmark = pytest.mark.realtime
 
@@ -28,13 +29,14 @@ async def test_a_function_that_outlasts_its_limit_is_reported(ff, sim, caplog, l
 
     def flash(task):
         threads.append(threading.current_thread())
+        skip_time()
         may_end.wait()
         end(task)
 
     @ff.handler
     def upgrade(task):
         with suppress(TimeoutError):
-            task.with_options(**{limit: 0.2}).step("flash", flash, task)
+            task.with_options(**{limit: LIMIT_S}).step("flash", flash, task)
         may_end.set()
         task.step("join", threads[0].join)
 

@@ -11,6 +11,7 @@ from flowfabric import SyncTask, Task
 from flowfabric.contracts.explaining import ExplainExecutionArgs
 from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.task.leases.engine import LeasedEngine
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 from tests.support.simulations import everywhere
 
@@ -197,14 +198,22 @@ async def test_a_replay_keeps_the_journal_if_nothing_was_undone(ff, sim, airline
 
 @pytest.mark.realtime
 async def test_the_deadline_waits_for_longer_than_a_lease(ff, airline):
-    @ff.handler(deadline=1)
+    @ff.handler(deadline=LIMIT_S)
     async def trip(task: Task) -> None:
         await airline.book(task, "slow")
 
-    async with ff, ff.worker(lease_ttl_ms=1_500):
+    async def is_waited_for():
+        return "waits for the shielded step" in (await run.explain()).sentence
+
+    async with ff, ff.worker(lease_ttl_ms=3_000 * LIMIT_S) as worker:
         run = await ff.submit(trip)
         await until(lambda: airline.log)
-        await asyncio.sleep(3)
+        [lease] = worker.leases
+        for _ in range(5):
+            renewed_at = lease.asked_at
+            skip_time()
+            await until(lambda before=renewed_at: lease.asked_at > before)
+            await until(is_waited_for)
         airline.answer.set()
         await run.wait()
         assert (await run.state(), airline.log) == ("expired", ["+slow", "-slow"])
@@ -257,7 +266,7 @@ async def test_so_is_one_whose_thread_outlasts_the_handler(ff, sim, caplog, hand
     await until(lambda: "is stopped" in caplog.text)
     await asyncio.sleep(0.01)
     answer.set()
-    assert [one.code for one in await until(lambda: sim.warnings, timeout_s=10)] == ["step_after_end"]
+    assert [one.code for one in await until(lambda: sim.warnings)] == ["step_after_end"]
 
 
 @pytest.mark.realtime

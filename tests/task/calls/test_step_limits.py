@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import threading
 import time
 
 import pytest
@@ -90,15 +91,18 @@ async def test_the_deadline_covers_all_tries_and_survives_a_crash(ff, sim, did, 
 
 
 @pytest.mark.subprocess
-@pytest.mark.parametrize(
-    ("function", "process"), [(asyncio.sleep, False), (time.sleep, False), (time.sleep, True)]
-)
-async def test_the_deadline_stops_a_running_try(ff, sim, function, process):
+@pytest.mark.parametrize("place", ["event loop", "thread", "process"])
+async def test_the_deadline_stops_a_running_try(ff, sim, place):
+    may_end, process = threading.Event(), place == "process"
+    function = {"event loop": asyncio.sleep, "thread": may_end.wait, "process": time.sleep}[place]
+
     @ff.handler
     async def job(task: Task):
-        await task.with_options(retries=math.inf, deadline=0.1, process=process).step("hang", function, 1)
+        await task.with_options(retries=math.inf, deadline=0.1, process=process).step("hang", function, 60)
 
-    assert "deadline of 0.1 s" in (await (await ff.submit(job)).wait()).failure_reason
+    view = await (await ff.submit(job)).wait(30)
+    may_end.set()
+    assert "deadline of 0.1 s" in view.failure_reason
 
 
 async def test_the_deadline_counts_from_a_first_try_that_has_crashed(ff, sim, did):

@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from flowfabric import SyncTask, Task
+from tests.support.polling import until
 from tests.support.simulations import everywhere
 from tests.task.matching.failing_steps import failing
 
@@ -124,12 +125,13 @@ async def test_a_step_that_cancels_an_inner_step_itself_is_recorded(ff, sim, did
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["in_pool", "in_task"])
-async def test_the_next_worker_finishes_a_step_that_a_hand_over_has_cut_short(ff, did, kind):
+async def test_the_next_worker_finishes_a_step_that_a_hand_over_has_cut_short(ff, did, kind, monkeypatch):
+    monkeypatch.setattr("flowfabric.worker.worker.HAND_OVER_S", 60)
     begun, may_end = [], threading.Event()
 
     def fetch():
         begun.append(1)
-        may_end.wait(5)
+        may_end.wait(60)
 
     @ff.handler(name="in_pool")
     def in_pool(task: SyncTask):
@@ -158,7 +160,7 @@ async def test_the_next_worker_finishes_a_step_that_a_hand_over_has_cut_short(ff
 
         importing = asyncio.create_task(task.step("import", import_all))
         try:
-            await task.step("other", asyncio.to_thread, may_end.wait, 5)
+            await task.step("other", asyncio.to_thread, may_end.wait, 60)
         finally:
             numbers = await importing
         return numbers
@@ -166,10 +168,10 @@ async def test_the_next_worker_finishes_a_step_that_a_hand_over_has_cut_short(ff
     async with ff:
         worker = ff.worker(drain_timeout_s=0.05)
         running, run = asyncio.create_task(worker.run()), await ff.submit(kind)
-        while len(begun) < 2:
-            await asyncio.sleep(0.005)
+        await until(lambda: len(begun) == 2)
         worker.stop()
-        await asyncio.sleep(0.2)
+        await until(lambda: worker.deadline.is_handing_over)
+        await asyncio.sleep(0.15)  # The threads outlast the handler's cancellation.
         may_end.set()
         await running
         async with ff.worker():

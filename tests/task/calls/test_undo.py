@@ -11,6 +11,7 @@ import pytest
 
 from flowfabric import FlowFabric, RunFailed, SyncTask, Task, step
 from flowfabric.testing import crash_at_each_step
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 from tests.support.simulations import everywhere
 from tests.worker.reruns import entries_of
@@ -276,13 +277,21 @@ async def test_a_try_that_passes_its_own_limit_is_not_undone(ff, sim, airline):
 @pytest.mark.realtime
 @pytest.mark.parametrize("is_cancelled_before", [False, True])
 async def test_the_end_of_the_attempt_interrupts_a_try(app, airline, is_cancelled_before):
-    @app.handler(timeout=0.3)
+    limits = []
+
+    @app.handler(timeout=LIMIT_S)
     async def trip(task: Task) -> None:
-        async with asyncio.timeout(0.1 if is_cancelled_before else None):
+        async with asyncio.timeout(LIMIT_S / 2 if is_cancelled_before else None) as limit:
+            limits.append(limit)
             await airline.book("a", asyncio.Event().wait)
 
     async with app.worker():
-        view = await (await app.submit(trip)).wait(30)
+        run = await app.submit(trip)
+        await until(lambda: airline.log)
+        skip_time(LIMIT_S / 2)
+        await until(lambda: limits[0].expired() == is_cancelled_before)
+        skip_time(LIMIT_S / 2)
+        view = await run.wait(30)
     assert (view.public_state, airline.effects) == ("expired", "+a")
 
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from flowfabric import Task
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.task.matching.retries.programs import Errors, act, cases, clock, once_each, world
 
 pytestmark = pytest.mark.slow
@@ -13,11 +14,12 @@ pytestmark = pytest.mark.slow
 async def hang_once():
     world.tries["hang"] += 1
     if world.tries["hang"] == 1:
+        skip_time()
         await asyncio.Future()
 
 
 async def in_timeout(task):
-    async with asyncio.timeout(0.5):
+    async with asyncio.timeout(LIMIT_S):
         await task.step("job", hang_once)
 
 
@@ -45,7 +47,7 @@ async def submitted(task, effect="job"):
 
 
 FAILING = {
-    "step timeout": lambda task: task.with_options(timeout=0.5).step("job", hang_once),
+    "step timeout": lambda task: task.with_options(timeout=LIMIT_S).step("job", hang_once),
     "inner step": in_step,
     "map": lambda task: task.map(act, ["other", "job"]),
     "gather": lambda task: task.gather(task.sleep(5), task.step("job", act, "job")),
@@ -58,7 +60,7 @@ FAILING = {
     "submitted child": submitted,
     "signal": lambda task: task.wait_for_signal("late", timeout=5),
     "asyncio.timeout": in_timeout,
-    "asyncio.wait_for": lambda task: asyncio.wait_for(task.step("job", hang_once), 0.5),
+    "asyncio.wait_for": lambda task: asyncio.wait_for(task.step("job", hang_once), LIMIT_S),
 }
 
 
@@ -151,8 +153,8 @@ async def test_a_loop_that_collects_timeouts_repeats_only_the_slow_item(finish, 
             for item in "abcd":
                 with errors.collect(TimeoutError):
                     sending = task.step("send", send, item, clock())
-                    async with asyncio.timeout(None if is_in_own_task else 1):
-                        await (asyncio.wait_for(sending, 1) if is_in_own_task else sending)
+                    async with asyncio.timeout(None if is_in_own_task else LIMIT_S):
+                        await (asyncio.wait_for(sending, LIMIT_S) if is_in_own_task else sending)
                     await task.step("mark", act, f"mark {item}")
 
     await finish(job)

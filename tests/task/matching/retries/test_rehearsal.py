@@ -7,6 +7,7 @@ import pytest
 
 from flowfabric import Depends, FlowFabric, Task
 from flowfabric.worker.runs import runner
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.task.matching.retries.programs import Errors, act, clock, crash_once, once_each, save, work, world
 
 
@@ -171,12 +172,13 @@ async def test_the_frames_notes_and_tags_of_a_failure_are_not_written_again(fini
 async def test_a_rehearsal_does_not_count_towards_the_attempts_timeout(finish, did, rehearsed):
     async def model():
         if world.failures:
-            await asyncio.sleep(2.1)  # The timeout has room for this once, but not twice.
+            skip_time(LIMIT_S + 1)  # The timeout has room for this once, but not twice.
+            await asyncio.sleep(0.05)
 
     async def job(task: Task, _model: None = Depends(model)):
         await alerting(task)
 
-    await finish(job, "job", retries=1, timeout=4)
+    await finish(job, "job", retries=1, timeout=2 * LIMIT_S)
     assert (did, rehearsed) == (["alert", "job"], [0])
 
 
@@ -192,6 +194,7 @@ async def test_the_rehearsal_of_a_timed_out_attempt_returns_its_connection(finis
 
     async def hang_at_first():
         if "failed" not in world.did:
+            skip_time()
             await asyncio.Event().wait()
         act("job")
 
@@ -203,7 +206,7 @@ async def test_the_rehearsal_of_a_timed_out_attempt_returns_its_connection(finis
         finally:
             await task.step("save", lambda: act(state["status"]))
 
-    await finish(job, timeout=2)
+    await finish(job, timeout=LIMIT_S)
     assert did == ["open", "failed", "close", "open", "close", "open", "job", "done", "close"]
 
 
@@ -280,12 +283,13 @@ async def test_a_cleanup_that_the_end_of_a_rehearsal_causes_gets_no_other_calls_
 
 @pytest.mark.realtime
 async def test_a_rehearsal_that_hangs_is_stopped_and_the_retry_runs(finish, did, monkeypatch):
-    monkeypatch.setattr("flowfabric.worker.runs.rehearsal.REHEARSAL_S", 0.05)
+    monkeypatch.setattr("flowfabric.worker.runs.rehearsal.REHEARSAL_S", LIMIT_S)
 
     async def job(task: Task):
         world.tries["runs"] += 1
         if world.tries["runs"] == 2:
             try:
+                skip_time()
                 await asyncio.Event().wait()
             finally:
                 act("stopped")
