@@ -113,10 +113,11 @@ async def count(number: int) -> int:
 
 
 @ff.handler
-async def slow(seconds: float) -> str:
-    """Takes its time."""
+async def slow() -> str:
+    """Lasts until the file ``may_end`` exists."""
     tell("slow", "begun")
-    await asyncio.sleep(seconds)
+    while not (FOLDER / "may_end").exists():
+        await asyncio.sleep(0.01)
     tell("slow", "ended")
     return "done"
 
@@ -132,7 +133,7 @@ async def main() -> None:
             handle_signals=True,
             lease_ttl_ms=LEASE_TTL_MS,
             concurrency=CONCURRENCY,
-            drain_timeout_s=10.0,
+            drain_timeout_s=600.0,
         )
         tell("workers", f"cpu {time.process_time() - begun}")
 

@@ -1,6 +1,7 @@
 """A worker with ``max_idle_s`` works off what is due and returns, and one with ``max_time_s`` drains."""
 
 import asyncio
+import math
 import time
 from functools import partialmethod
 
@@ -17,6 +18,7 @@ from flowfabric.stores.memory import MemoryStore
 from flowfabric.testing import ManualClock, simulate
 from flowfabric.worker import lifetime
 from tests.support.backends import backend_params
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 from tests.worker.stage import PATIENCE_S
 
@@ -276,21 +278,26 @@ async def test_the_idle_time_counts_from_the_end_of_the_last_run(direct, did):
 async def test_at_its_time_a_busy_worker_drains_and_claims_no_more(app, drain_timeout_s, state):
     @app.handler
     async def job():
-        await asyncio.sleep(0.6)
+        skip_time()
+        await until(lambda: worker.deadline.drained_at < math.inf)
+        await asyncio.sleep(0.05 if drain_timeout_s else 3_600)
 
     runs = [await app.submit(job) for _ in range(2)]
-    await work_off(app, max_idle_s=None, max_time_s=0.3, concurrency=1, drain_timeout_s=drain_timeout_s)
+    worker = app.worker(max_time_s=LIMIT_S, concurrency=1, drain_timeout_s=drain_timeout_s, release="1")
+    await asyncio.wait_for(worker.run(), PATIENCE_S)
+    assert worker.reached_limit is None
     assert [await run.state() for run in runs] == [state, "waiting"]
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("option", [{"max_idle_s": 0}, {"max_time_s": 0.5}])
+@pytest.mark.parametrize("option", [{"max_idle_s": 0}, {"max_time_s": LIMIT_S}])
 def test_a_sync_worker_returns_too(did, option):
     app = sync.FlowFabric("memory://")
 
     @app.handler
     def job():
         did.append("job")
+        skip_time(option.get("max_time_s", 0))
 
     with app:
         app.submit(job)

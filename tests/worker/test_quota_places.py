@@ -12,20 +12,27 @@ from flowfabric.contracts.quotas import ReadQuotaPolicyLimitsArgs
 from flowfabric.contracts.states import PublicState
 from flowfabric.core.indexes import DUE_PENDING_RELEASE
 from flowfabric.testing import ManualClock
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 from tests.support.simulations import on
 from tests.worker.stage import ended, store_of, until_state, working
 
 TTL_MS = 120
-RETRIED_TTL_MS = 1_500
-"""The retry has the same time limit, on the real clock, and must complete within it on a busy machine."""
+LIMITED_TTL_MS = 2_000 * LIMIT_S
+"""For the runs with a time limit, which the worker also watches on its own clock."""
 AT_ONCE = RetryPolicy(max_retries=1, backoff=FixedBackoff(delay_ms=0))
 POLICIES = {
-    "deadline": ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=TTL_MS // 2)),
+    "deadline": ExecutionPolicy(timeout_policy=TimeoutPolicy(execution_deadline_ms=LIMITED_TTL_MS // 2)),
     "attempt timeout": ExecutionPolicy(
-        timeout_policy=TimeoutPolicy(attempt_timeout_ms=RETRIED_TTL_MS // 2), retry_policy=AT_ONCE
+        timeout_policy=TimeoutPolicy(attempt_timeout_ms=LIMITED_TTL_MS // 2), retry_policy=AT_ONCE
     ),
 }
+
+
+def advance(clock, milliseconds):
+    """Move the store's clock and the worker's."""
+    clock.advance(milliseconds)
+    skip_time(milliseconds / 1_000)
 
 
 @pytest.mark.slow
@@ -38,7 +45,7 @@ POLICIES = {
 )
 async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease(stop, code):
     ff, log, may_end = FlowFabric("memory://"), [], threading.Event()
-    ttl_ms = RETRIED_TTL_MS if stop == "attempt timeout" else TTL_MS
+    ttl_ms = LIMITED_TTL_MS if stop in POLICIES else TTL_MS
 
     def in_thread(task: SyncTask, name: str) -> None:
         log.append(name)
@@ -82,13 +89,13 @@ async def test_nothing_begins_beside_code_that_runs_on_for_longer_than_its_lease
         if stop == "revoke":
             await ff.engine.execute(RevokeLeaseArgs(execution_id=old.execution_id, reason="stuck"))
         elif stop in POLICIES:
-            clock.advance(ttl_ms // 2)
+            advance(clock, ttl_ms // 2)
         else:
             await old.cancel()
         new = await ff.submit(load, "new")
         for _ in range(3):
             await until(is_held_long_enough)
-            clock.advance(ttl_ms // 2)
+            advance(clock, ttl_ms // 2)
         await until_state(new, PublicState.RATE_LIMITED)
         may_end.set()
         await ended(new)

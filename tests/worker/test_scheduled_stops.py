@@ -8,6 +8,8 @@ import pytest
 
 from flowfabric import Cron, Every, FlowFabric
 from flowfabric.testing import simulate
+from tests.support.clocks import LIMIT_S, skip_time
+from tests.support.polling import until
 
 
 @pytest.mark.slow
@@ -15,7 +17,7 @@ from flowfabric.testing import simulate
 async def test_the_next_run_begins_when_the_thread_of_an_expired_run_has_stopped():
     ff, log, may_end, began_again = FlowFabric("memory://"), [], threading.Event(), threading.Event()
 
-    @ff.handler(timeout=0.1)
+    @ff.handler(timeout=LIMIT_S)
     def feed() -> None:
         log.append("began")
         if len(log) > 1:
@@ -28,10 +30,12 @@ async def test_the_next_run_begins_when_the_thread_of_an_expired_run_has_stopped
         schedule = await ff.create_schedule("s", Cron("@yearly"), feed)
         await schedule.backfill(datetime(2020, 1, 1, tzinfo=UTC), datetime(2021, 6, 1, tzinfo=UTC))
         [first] = [run async for run in ff.runs(schedule="s")]
+        await until(lambda: log)
+        skip_time()
         await first.wait()
         await asyncio.to_thread(began_again.wait, 0.3)
         may_end.set()
-        await asyncio.to_thread(began_again.wait, 10)
+        await asyncio.to_thread(began_again.wait, 60)
     assert log == ["began", "stopped", "began"]
 
 

@@ -11,6 +11,8 @@ import pytest
 from flowfabric import FlowFabric, errors, sync
 from flowfabric.task import SyncTask, Task
 from flowfabric.worker.slots import LENT_MAX, Slots
+from tests.support.clocks import LIMIT_S, skip_time
+from tests.support.polling import until
 from tests.worker.stage import in_started_thread, working
 
 
@@ -167,10 +169,13 @@ async def test_a_thread_keeps_its_slot_after_its_handler_has_ended(how) -> None:
         await task.step("block", in_started_thread, blocks)
 
     async with FlowFabric("memory://") as app:
-        slow = app.handler(blocks if how == "plain handler" else in_a_step, timeout=0.05)
+        slow = app.handler(blocks if how == "plain handler" else in_a_step, timeout=LIMIT_S)
         quick = app.handler(lambda: seen.append("next"), name="quick")
         async with working(app, concurrency=1):
-            await (await app.submit(slow)).wait()
+            run = await app.submit(slow)
+            await until(begun.is_set)
+            skip_time()
+            await run.wait()
             waiting = await app.submit(quick)
             await asyncio.sleep(0.05)
             may_end.set()
