@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 APP = """
 import asyncio
 import time
+from pathlib import Path
 from flowfabric import FlowFabric, Task
 
 ff = FlowFabric()
@@ -42,18 +43,24 @@ async def ask(task: Task, name: str) -> dict:
     return {"name": name, "answer": signal.payload, "who": signal.source_identity}
 
 @ff.handler(lane="slow")
-async def last(task: Task, seconds: float) -> str:
+async def last(task: Task) -> str:
     await task.emit("word", "begun")
-    await asyncio.sleep(seconds)
+    Path("begun").touch()
+    while not Path("may_end").exists():
+        await asyncio.sleep(0.01)
     return "lasted"
 
-@ff.handler(lane="slow")
-def hang(task, seconds: float) -> None:
-    time.sleep(seconds)
+def block():
+    Path("begun").touch()
+    time.sleep(600)
 
 @ff.handler(lane="slow")
-async def hang_in_step(task: Task, seconds: float) -> None:
-    await asyncio.to_thread(time.sleep, seconds)
+def hang(task) -> None:
+    block()
+
+@ff.handler(lane="slow")
+async def hang_in_step(task: Task) -> None:
+    await asyncio.to_thread(block)
 
 not_an_app = 7
 """

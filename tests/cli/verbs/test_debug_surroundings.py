@@ -166,7 +166,7 @@ def test_no_app_of_the_process_runs_its_duties_meanwhile(shell, kiosk, monkeypat
     )
 
     def load_app(_):
-        time.sleep(0.1)  # for a sweep that had begun
+        earlier.runs().count()  # Its event loop answers after a sweep that had begun.
         sweeps.clear()
         with FlowFabric(shell.url):
             time.sleep(0.1)
@@ -174,7 +174,7 @@ def test_no_app_of_the_process_runs_its_duties_meanwhile(shell, kiosk, monkeypat
         return async_app_of(kiosk.ff)
 
     monkeypatch.setattr(f"flowfabric.cli.verbs.{words[0]}.load_app", load_app)
-    with FlowFabric(shell.url):  # as Django starts an app before its command
+    with FlowFabric(shell.url) as earlier:  # as Django starts an app before its command
         block_until(lambda: sweeps)
         shell.out(*words)
         assert during == []

@@ -31,6 +31,13 @@ def open_waitpoint(shell: Shell, execution_id: str) -> dict[str, Any]:
     return found
 
 
+def begin(shell: Shell, kind: str) -> str:
+    """Submit a run that lasts, and wait until its code runs. It is active before that."""
+    running = shell.submit(kind, None, "--lane", "slow")
+    block_until((shell.folder / "begun").exists)
+    return running
+
+
 def test_a_worker_logs_its_store_runs_waiting_work_and_drains(
     shell: Shell, start_worker: StartWorker
 ) -> None:
@@ -38,9 +45,11 @@ def test_a_worker_logs_its_store_runs_waiting_work_and_drains(
     level = "D1" if file_system_of(str(shell.folder)) in IN_MEMORY else "D2"
     assert f"durability {level} ({SURVIVES[level]})" in worker.log_text()
     greeted = shell.out("submit", "greet", '"ada"', "--wait", "--timeout", "20s")
-    running = shell.submit("last", 1.0, "--lane", "slow")
-    block_until(lambda: shell.state(running) == "active")
-    assert worker.stop() == 0
+    running = begin(shell, "last")
+    worker.process.send_signal(signal.SIGTERM)
+    block_until(lambda: "draining" in worker.log_text())
+    (shell.folder / "may_end").touch()
+    assert worker.process.wait(60) == 0
     assert greeted == '"hello ada"'
     assert shell.state(running) == "completed"
     started, stopped = (json.loads(line) for line in worker.output.read_text().splitlines())
@@ -76,8 +85,7 @@ def test_a_workers_gauge_of_overdue_runs_uses_its_own_retention(shell, start_wor
 
 def test_a_worker_that_may_not_wait_gives_its_work_back(shell: Shell, start_worker: StartWorker) -> None:
     worker = start_worker("--drain-timeout", "100ms")
-    running = shell.submit("last", 60, "--lane", "slow")
-    block_until(lambda: shell.state(running) == "active")
+    running = begin(shell, "last")
     assert worker.stop(signal.SIGINT) == 0
     shown = shell.json("show", running)
     assert shown["execution"]["public_state"] in ("waiting", "delayed")
@@ -89,13 +97,13 @@ def test_the_work_of_a_killed_worker_goes_on_when_it_is_marked_as_dead(
     shell: Shell, start_worker: StartWorker
 ) -> None:
     killed = start_worker("--lease-ttl", "1h", "--capabilities", "gpu")
-    running = shell.submit("last", 0.5, "--lane", "slow")
-    block_until(lambda: shell.state(running) == "active")
+    running = begin(shell, "last")
     [worker] = block_until(lambda: shell.json("workers", "list")["workers"])
     assert (worker["capabilities"], worker["held_leases"], worker["alive"]) == (["gpu"], 1, True)
     killed.stop(signal.SIGKILL)
     marked = shell.out("workers", "dead", worker["worker_instance_id"])
     assert marked.endswith("1 leases were revoked")
+    (shell.folder / "may_end").touch()
     start_worker()
     block_until(lambda: shell.state(running) == "completed")
     assert shell.json("show", running)["run"]["total_attempt_count"] == 2
@@ -104,8 +112,7 @@ def test_the_work_of_a_killed_worker_goes_on_when_it_is_marked_as_dead(
 @pytest.mark.parametrize("kind", ["hang", "last"])
 def test_a_second_signal_ends_the_worker_at_once(shell: Shell, start_worker: StartWorker, kind: str) -> None:
     worker = start_worker("--lease-ttl", "1h")
-    running = shell.submit(kind, 60, "--lane", "slow")
-    block_until(lambda: shell.state(running) == "active")
+    running = begin(shell, kind)
     worker.process.send_signal(signal.SIGTERM)
     block_until(lambda: "draining" in worker.log_text())
     assert worker.stop(signal.SIGINT) == 130
@@ -115,8 +122,7 @@ def test_a_second_signal_ends_the_worker_at_once(shell: Shell, start_worker: Sta
 
 def test_a_second_signal_does_not_cut_a_hand_over_short(shell: Shell, start_worker: StartWorker) -> None:
     worker = start_worker("--lease-ttl", "1h", "--drain-timeout", "100ms")
-    running = shell.submit("hang", 60, "--lane", "slow")
-    block_until(lambda: shell.state(running) == "active")
+    running = begin(shell, "hang")
     worker.process.send_signal(signal.SIGTERM)
     block_until(lambda: "is stopped: hand_over" in worker.log_text())
     worker.stop(signal.SIGINT)
@@ -128,8 +134,7 @@ def test_a_handler_that_hangs_in_a_thread_does_not_keep_the_worker(
     shell: Shell, start_worker: StartWorker, kind: str
 ) -> None:
     worker = start_worker("--drain-timeout", "100ms")
-    running = shell.submit(kind, 60, "--lane", "slow")
-    block_until(lambda: shell.state(running) == "active")
+    running = begin(shell, kind)
     assert worker.stop() == 0
     assert "handlers hang in 1 thread(s)" in worker.log_text()
     shown = shell.json("show", running)
@@ -231,7 +236,7 @@ def test_a_link_holds_the_token_the_question_and_the_choices(shell: Shell, start
 def test_a_worker_whose_file_was_replaced_ends_to_be_started_again(
     shell: Shell, start_worker: StartWorker
 ) -> None:
-    execution_id = shell.submit("last", 3_600, "--lane", "slow")
+    execution_id = shell.submit("last", None, "--lane", "slow")
     worker = start_worker()
     block_until(lambda: shell.state(execution_id) == "active")
     shell.out("backup", "copy.db")
@@ -285,8 +290,11 @@ def test_events_are_followed_while_they_happen(shell: Shell, start_worker: Start
 
 
 def test_a_worker_exits_with_75_after_its_runs(shell: Shell, start_worker: StartWorker) -> None:
-    runs = [shell.submit("last", 0.2, "--lane", "slow") for _ in range(5)]
-    assert start_worker("--max-runs", "3").process.wait(60) == 75
+    runs = [shell.submit("last", None, "--lane", "slow") for _ in range(5)]
+    worker = start_worker("--max-runs", "3")
+    block_until(lambda: [*map(shell.state, runs)].count("active") >= 3)
+    (shell.folder / "may_end").touch()
+    assert worker.process.wait(60) == 75
     assert sorted(map(shell.state, runs)) == ["completed"] * 3 + ["waiting"] * 2
 
 
