@@ -4,6 +4,7 @@ import asyncio
 from functools import partialmethod
 
 import httpx
+import msgspec
 import pytest
 
 from flowfabric import Debounce, FlowFabric, Task, errors
@@ -25,11 +26,13 @@ class Network(httpx.ASGITransport):
     def __init__(self, app):
         super().__init__(app)
         self.hooks = {}
+        self.hooked_content = b""
 
     async def handle_async_request(self, request):
         send = super().handle_async_request
         for text in self.hooks:
             if text.encode() in request.url.raw_path + request.content:
+                self.hooked_content = request.content
                 return await self.hooks.pop(text)(lambda: send(request))
         return await send(request)
 
@@ -91,13 +94,11 @@ async def test_a_feed_skips_no_event_if_the_reply_to_its_first_wait_is_lost(loca
     run, is_waiting = await local.submit("unserved"), asyncio.Event()
 
     async def lose_first_event(send):
-        reply = asyncio.ensure_future(send())
-        await asyncio.wait([reply], timeout=0.05)
-        if reply.done():
+        if not msgspec.msgpack.decode(network.hooked_content)["block_ms"]:
             network.hooks["tail_events"] = lose_first_event
-            return reply.result()
+            return await send()
         is_waiting.set()
-        await reply
+        await send()
         raise httpx.ReadError("reset")
 
     network.hooks["tail_events"] = lose_first_event

@@ -10,12 +10,15 @@ import httpx
 import pytest
 
 from flowfabric.server import Role, entry_for
+from flowfabric.server.runner import Server
 from tests.server.listening import serving
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.server, pytest.mark.realtime]
 
-PATIENCE_S = 30
+PATIENCE_S = 60
+LIMIT_MS = str(1_000 * LIMIT_S)
 GOOD = b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"
 LAST = b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 SMUGGLED = b"GET /v1/server HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -95,7 +98,7 @@ DOUBTFUL = {
 
 @pytest.mark.parametrize("name", DOUBTFUL)
 async def test_an_ambiguous_request_is_refused_and_nothing_behind_it_is_read(name: str) -> None:
-    async with serving(FF_API_TOKEN="t", FF_HEAD_TIMEOUT_MS="500", FF_BODY_TIMEOUT_MS="500") as (_, port):
+    async with serving(FF_API_TOKEN="t") as (_, port):
         told = statuses(await exchange(port, DOUBTFUL[name], ends=True))
         assert len(told) <= 1
         assert all(status >= 400 for status in told)
@@ -195,7 +198,7 @@ async def test_slow_senders_are_disconnected_while_other_clients_are_served() ->
 
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     async with (
-        serving(FF_HEAD_TIMEOUT_MS="2000", FF_BODY_TIMEOUT_MS="2000") as (server, port),
+        serving(FF_HEAD_TIMEOUT_MS=LIMIT_MS, FF_BODY_TIMEOUT_MS=LIMIT_MS) as (server, port),
         httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}") as client,
     ):
         slow = [GOOD[:-2], POST + b"Content-Length: 9000\r\n\r\n{"] * 150
@@ -204,6 +207,10 @@ async def test_slow_senders_are_disconnected_while_other_clients_are_served() ->
             while len(server.server_state.connections) < len(slow):
                 await asyncio.sleep(0.005)
         assert (await client.get("/healthz")).status_code == 200
+        await until(lambda: len(server.server_state.tasks) >= len(slow) / 2)  # These wait for a body.
+        skip_time()
+        await until(lambda: not server.server_state.tasks)
+        skip_time()  # The rest of a refused body has a limit of its own.
         answers = [statuses(answer) for answer in await asyncio.gather(*waiting)]
     assert answers == [[408]] * len(slow)
     grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
@@ -258,15 +265,20 @@ async def said_until_the_end(reader: asyncio.StreamReader) -> bytes:
     return said
 
 
-async def drip(port: int, head: bytes) -> bytes:
+async def drip(server: Server, port: int, head: bytes) -> bytes:
     """Send a head, and then its body byte by byte for as long as the server takes it."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(head)
     answer = asyncio.create_task(said_until_the_end(reader))
+    await until(lambda: server.server_state.tasks or server.server_state.total_requests)
+    seconds_left = 2 * LIMIT_S + 2  # One limit ends the request, and another the connection.
     async with asyncio.timeout(PATIENCE_S):
         while not answer.done():
             writer.write(b" ")
             await asyncio.sleep(0.02)
+            if seconds_left:
+                seconds_left -= 1
+                skip_time(1)
     writer.close()
     return await answer
 
@@ -282,8 +294,8 @@ async def drip(port: int, head: bytes) -> bytes:
 async def test_a_client_that_keeps_sending_a_refused_request_is_disconnected(
     head: bytes, status: int
 ) -> None:
-    async with serving(FF_HEAD_TIMEOUT_MS="300", FF_BODY_TIMEOUT_MS="300") as (_, port):
-        assert statuses(await drip(port, head)) == [status]
+    async with serving(FF_HEAD_TIMEOUT_MS=LIMIT_MS, FF_BODY_TIMEOUT_MS=LIMIT_MS) as (server, port):
+        assert statuses(await drip(server, port, head)) == [status]
 
 
 async def test_a_refused_body_that_arrives_in_time_leaves_the_connection_open() -> None:
@@ -301,10 +313,14 @@ async def test_a_refused_body_that_arrives_in_time_leaves_the_connection_open() 
 @pytest.mark.slow
 @pytest.mark.parametrize("length", [0, 2], ids=["a blank line", "the rest of a refused body"])
 async def test_a_connection_is_idle_again_after_bytes_that_begin_no_request(length: int) -> None:
-    async with serving(FF_IDLE_TIMEOUT_MS="1000") as (_, port), asyncio.timeout(10):
+    async with serving(FF_IDLE_TIMEOUT_MS=LIMIT_MS) as (server, port), asyncio.timeout(PATIENCE_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         with contextlib.closing(writer):
             writer.write(b"POST /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % length)
             await reader.readuntil(b"\r\n\r\n")
+            [connection] = server.server_state.connections
+            earlier = connection.timeout_keep_alive_task
             writer.write(b"\r\n")
+            await until(lambda: connection.timeout_keep_alive_task not in (None, earlier))
+            skip_time()
             assert await reader.read() == b""

@@ -20,6 +20,7 @@ from flowfabric import FlowFabric, RunFailed, Task
 from flowfabric.integrations.mcp import MCPTools
 from flowfabric.testing import simulate
 from tests.integrations.mcp_tools import shop as program
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 from tests.support.ports import free_port
 
@@ -34,6 +35,7 @@ class Shop:
         self.url = f"http://127.0.0.1:{self.port}/mcp"
         self.refunds, self.events, self.requests = [], [], Counter()
         self.may_answer, self.has_cancelled = asyncio.Event(), asyncio.Event()
+        self.on_silence = lambda: None
         self.options, self.refusals = {}, {}
         """The gateway's responses, by a session's number or a method. None is no answer."""
         self.server = Server("shop", on_list_tools=self.list_tools, on_call_tool=self.call_tool)
@@ -68,6 +70,7 @@ class Shop:
         if headers.get(b"authorization", b"first").decode() != self.token:
             app = Response(status_code=401)
         if app is None and method == "tools/list":
+            self.on_silence()
             return await receive()  # until the client gives up
         return await (app or self.app)(scope, receive_again, send)
 
@@ -124,7 +127,7 @@ async def ask(shop):
 
 
 async def result_of(submission):
-    return await (await submission).result(30)
+    return await (await submission).result(60)
 
 
 def error(status, code):
@@ -217,12 +220,14 @@ async def test_a_session_that_has_never_listed_tools_is_replaced_after_a_failed_
 
 @pytest.mark.realtime
 @pytest.mark.parametrize(
-    ("read_s", "options"), [(1, {}), (60, {"timeout": 1, "retries": 3, "backoff": 0})], ids=["client", "step"]
+    ("read_s", "options"),
+    [(LIMIT_S, {}), (600, {"timeout": LIMIT_S, "retries": 3, "backoff": 0})],
+    ids=["client", "step"],
 )
 async def test_a_session_that_does_not_answer_in_time_is_replaced(shop, ask, read_s, options):
     shop.options["read_timeout_seconds"] = read_s
     await result_of(ask(1))
-    shop.refusals[1] = None
+    shop.refusals[1], shop.on_silence = None, skip_time
     assert await result_of(ask(2, **options)) == shop.result
     assert (shop.refunds, shop.events.count("open")) == ([1, 2], 2)
 

@@ -13,6 +13,7 @@ from flowfabric.errors import InvalidInput
 from flowfabric.integrations.mcp import MCPTools
 from flowfabric.testing import simulate
 from tests.integrations.mcp_tools.shop import make_server, noted
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import until
 
 pytestmark = pytest.mark.library
@@ -143,9 +144,9 @@ async def test_a_stopping_worker_ends_an_opening(ff, refund, sessions):
 
 @pytest.mark.realtime
 @pytest.mark.parametrize(
-    ("step_s", "read_s", "error"), [(0.5, 30, TimeoutError), (30, 0.5, RequestTimeoutError)]
+    ("step_s", "read_s", "error"), [(LIMIT_S, 600, TimeoutError), (600, LIMIT_S, RequestTimeoutError)]
 )
-async def test_a_timeout_keeps_the_session(ff, shop, sessions, *, step_s, read_s, error):
+async def test_a_timeout_keeps_the_session(ff, shop, sessions, tmp_path, *, step_s, read_s, error):
     sessions.options = {"read_timeout_seconds": read_s}
 
     @ff.handler
@@ -155,7 +156,10 @@ async def test_a_timeout_keeps_the_session(ff, shop, sessions, *, step_s, read_s
         return (await shop.call_tool(task, "refund", {"order": 1})).is_error
 
     async with simulate(ff, strict=True):
-        assert await (await ff.submit(refund)).result() is False
+        run = await ff.submit(refund)
+        await until(lambda: noted(tmp_path, "refunds"))
+        skip_time()
+        assert await run.result() is False
         assert sessions.events == ["open"]
 
 

@@ -26,6 +26,7 @@ from tests.stores.builders import (
     record_of,
     version_of,
 )
+from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.postgres import server
 
 pytestmark = pytest.mark.server
@@ -242,8 +243,9 @@ class TestConnections:
         assert len(store._connections._idle) == 2
 
     async def test_waiting_for_a_connection_ends(self, open_store: OpenStore) -> None:
-        store = await open_store(connections_max=1, listen=False, timeout_ms=500)
+        store = await open_store(connections_max=1, listen=False, timeout_ms=1_000 * LIMIT_S)
         async with store._connections.use():
+            asyncio.get_running_loop().call_later(0.05, skip_time)
             with pytest.raises(errors.StoreTimeout):
                 await store.now()
         assert await store.now() > 0

@@ -14,6 +14,8 @@ from flowfabric import errors
 from flowfabric.stores.valkey import Settings
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.connection import Connection
+from tests.support.clocks import LIMIT_S, skip_time
+from tests.support.polling import until
 
 
 class Listener:
@@ -60,7 +62,7 @@ async def listener(tmp_path: Path) -> AsyncIterator[Listener]:
 
 @pytest.fixture
 async def client(listener: Listener, tmp_path: Path) -> AsyncIterator[Client]:
-    made = Client(Settings(socket=str(tmp_path / "socket"), timeout_ms=1_000))
+    made = Client(Settings(socket=str(tmp_path / "socket"), timeout_ms=1_000 * LIMIT_S))
     made.open()
     yield made
     made.close()
@@ -125,8 +127,10 @@ async def test_an_answer_that_does_not_come_in_time_fails_everything_behind_it(
 ) -> None:
     await client.read(0, ("PING",))
     listener.answers = [b""]
-    found = await asyncio.gather(*(client.read(0, ("GET", name)) for name in "ab"), return_exceptions=True)
-    assert {type(one) for one in found} <= {errors.StoreTimeout, errors.StoreUnreachable}
+    reading = asyncio.gather(*(client.read(0, ("GET", name)) for name in "ab"), return_exceptions=True)
+    await until(lambda: not listener.answers)
+    skip_time()
+    assert {type(one) for one in await reading} <= {errors.StoreTimeout, errors.StoreUnreachable}
     assert await client.read(0, ("GET", "a")) == [b"OK"]
     assert listener.connections == 2
 
@@ -389,8 +393,9 @@ def cluster_client(*nodes: Node) -> Client:
 
 @pytest.mark.server
 async def test_a_node_that_is_cut_off_from_its_cluster_is_not_believed_again_and_again(
-    serve: Callable[..., Awaitable[Node]],
+    serve: Callable[..., Awaitable[Node]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("flowfabric.stores.valkey.cluster.FALLBACK_WAIT_S", 60)
     new = await serve(delay_s=0.02)
     new.owner = new
     old = await serve(ready=False)  # answers sooner, and that it has everything
