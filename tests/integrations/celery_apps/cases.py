@@ -16,6 +16,7 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 
 import program as p
+import psutil
 from celery import VERSION, chain, chord, group
 from celery.result import AsyncResult, ResultSet
 from program import add, count, total, until
@@ -60,9 +61,10 @@ def backoff():
     return ended, [b - a >= wait for (a, b), wait in zip(itertools.pairwise(times), (1, 2), strict=True)]
 
 
-def delayed(**options):
+def delayed(option):
     began = time.time()
-    return p.paced.apply_async(**options).get(timeout=60) - began >= 0.5
+    eta = dt.datetime.fromtimestamp(began + 0.6, dt.timezone(dt.timedelta(hours=-5)))
+    return p.paced.apply_async(**{option: eta if option == "eta" else 0.5}).get(timeout=60) - began >= 0.5
 
 
 def rate():
@@ -165,10 +167,8 @@ CASES = {
     "send_task": lambda: p.app.send_task("program.add", (2, 2)),
     "own id": lambda: [add.apply_async((1, 1), task_id="mine").id, outcome(AsyncResult("mine"))],
     "wrong arguments": lambda: p.app.send_task("program.add", (2,)),
-    "countdown": lambda: delayed(countdown=0.5),
-    "eta": lambda: delayed(
-        eta=dt.datetime.now(dt.timezone(dt.timedelta(hours=-5))) + dt.timedelta(seconds=0.6)
-    ),
+    "countdown": lambda: delayed("countdown"),
+    "eta": lambda: delayed("eta"),
     "rate_limit": rate,
     "eager": eager,
     "chain": lambda: chain(add.s(1, 1), add.s(2), add.s(3))(),
@@ -264,6 +264,12 @@ def run_cases(names):
     return outcomes
 
 
+def has_ended(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
 def run_stops():
     """A stopping worker waits for its task, and a killed one's tasks are left to the next."""
     p.sender.case = "stopped"
@@ -278,9 +284,11 @@ def run_stops():
         early = after(p.gated.delay("kill"), "start")
         p.sender.case = "killed with acks_late"
         late = after(p.gated_late.delay("kill"), "start")
+        pool = psutil.Process(second.pid).children(recursive=True)
         os.killpg(second.pid, signal.SIGKILL)
         second.wait()
-    time.sleep(1.5)  # for Celery's visibility timeout, and for our pool processes to notice
+    until(lambda: all(map(has_ended, pool)))
+    time.sleep(0 if IS_OURS else 1.5)  # for Celery's visibility timeout
     (p.FOLDER / "kill").touch()
     with worker():
         late = outcome(late)
