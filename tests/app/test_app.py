@@ -322,14 +322,13 @@ async def test_the_frames_of_all_attempts_are_followed(app: FlowFabric) -> None:
     assert [frame.payload async for frame in run.stream(attempt=1)] == [b"1"]
 
 
-async def test_a_waiter_is_woken_by_the_end(app: FlowFabric) -> None:
+async def test_a_waiter_is_woken_by_the_end(app: FlowFabric, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("flowfabric.client.runs.SAFETY_POLL_MS", 3_600_000)
     handler = app.handler(greet)
     waiting = asyncio.create_task(ended(await app.submit(handler)))
     await asyncio.sleep(0)
-    begun = asyncio.get_running_loop().time()
     await work_once(app, handler)
-    await waiting
-    assert asyncio.get_running_loop().time() - begun < 0.9
+    assert (await waiting).public_state is PublicState.COMPLETED
 
 
 async def test_a_run_found_by_its_id_decodes_into_the_asked_type(app: FlowFabric) -> None:

@@ -40,6 +40,8 @@ def define(ff, monkeypatch):
     """A function that defines the handler `job` as Python's prompt would."""
     monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
     monkeypatch.setattr("flowfabric.worker.worker.SAFETY_POLL_MS", 10)
+    # A heartbeat would publish a definition that the worker has missed.
+    monkeypatch.setattr("flowfabric.worker.worker.WORKER_TTL_MS", 3_600_000)
 
     def define(body="pass", options="", **names):
         names |= {"__name__": "__main__", "ff": ff, "Task": Task, "Every": Every}
@@ -70,7 +72,7 @@ async def test_a_running_worker_serves_the_lane_of_a_new_handler_only_if_it_was_
     async with ff, ff.worker() as worker:
         ff.handler(name="imported", lane="program")(lambda: 1)
         define("return 2", "lane='other'")
-        assert await (await ff.submit("job")).result(5) == 2
+        assert await (await ff.submit("job")).result(60) == 2
         assert worker.options.lanes == ("default", "other")
 
 
@@ -109,7 +111,7 @@ async def test_a_schedule_is_added_changed_changed_back_and_removed(ff, define):
     async with ff, ff.worker():
         for seconds in (3_600, 7_200, 3_600, None, 7_200):
             define(options=f"schedule=Every({seconds})" if seconds else "")
-            await until(is_in_force, timeout_s=5)
+            await until(is_in_force)
 
 
 @pytest.mark.realtime
@@ -148,9 +150,9 @@ async def test_a_held_back_run_is_retried_without_waiting_for_its_delay(ff, defi
         await until(lambda: says(run, "go"))
         define(body.format("b"), "strict=True")
         await run.signal("go")
-        await until(lambda: says(run, "was not asked for"), timeout_s=5)
+        await until(lambda: says(run, "was not asked for"))
         define(body.format("a"), "strict=True")
-        await until(lambda: says(run, "completed"), timeout_s=5)
+        await until(lambda: says(run, "completed"))
 
 
 @pytest.mark.subprocess

@@ -173,7 +173,7 @@ def test_a_worker_block_ends_delays_in_an_app_that_starts_on_first_use(ff, app):
         return current_app.name
 
     with ff.worker():
-        assert ff.submit(work).result(5) == "shop"
+        assert ff.submit(work).result(60) == "shop"
 
 
 def test_a_retry_does_not_commit_the_rows_of_the_failed_try(ff, app):

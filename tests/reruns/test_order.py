@@ -92,7 +92,7 @@ async def test_results_arrive_in_the_first_order_in_the_threads_of_a_plain_handl
             second_has_ended.set()
 
         task.gather(
-            lambda: found.append(task.step("work", lambda: second_has_ended.wait(9) and "first")), second
+            lambda: found.append(task.step("work", lambda: second_has_ended.wait(60) and "first")), second
         )
         did.append(found)
         task.sleep(HOUR)

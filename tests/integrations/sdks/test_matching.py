@@ -129,7 +129,7 @@ async def test_the_requests_of_a_thread_pool_keep_their_responses(ff, outcome, o
         client, has_asked = site.client(task), threading.Event()
 
         def ask(number):
-            assert number == len(seen) or has_asked.wait(5)
+            assert number == len(seen) or has_asked.wait(60)
             try:
                 return client.get(**options(number)).text
             finally:

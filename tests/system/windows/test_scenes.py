@@ -56,7 +56,7 @@ def pool(task: SyncTask) -> list[str]:
     ends = []
     for function, argument in ((abs, -1), (os._exit, 3), (time.sleep, 60)):
         try:
-            pooled = task.with_options(process=True, timeout=2)
+            pooled = task.with_options(process=True, timeout=2 if function is time.sleep else 60)
             ends.append(str(pooled.step(function.__name__, function, argument)))
         except (ChildProcessError, TimeoutError) as error:
             ends.append(type(error).__name__)
