@@ -8,7 +8,7 @@ from contextlib import suppress
 from flowfabric import FlowFabric, Task
 from flowfabric.contracts.blocking import PauseExecutionArgs, UnpauseExecutionArgs
 from flowfabric.errors import ExecutionNotEligible
-from tests.project.compat.cases.base import HALTED, LATER, Case, Untouched, handler, same, soon
+from tests.project.compat.cases.base import HALTED, LATER, ONE_VERSION, Case, Untouched, handler, same, soon
 
 STAY = {"stay": 1} if "stay" in inspect.signature(FlowFabric.handler).parameters else {}
 PER_WORKER = {"per_worker": 1} if "per_worker" in inspect.signature(FlowFabric.handler).parameters else {}
@@ -117,7 +117,8 @@ class OnePerWorker(Case):
 class HeldBack(Case):
     end, effects = ["first", "last"], ("first", "last")
 
-    @handler(resident=False)
+    # Only the same code reports drift, so another version's worker would complete the run.
+    @handler(resident=False, lane=ONE_VERSION)
     async def main(self, task: Task) -> list:
         def sign(token: str) -> str:
             return self.do("first")
