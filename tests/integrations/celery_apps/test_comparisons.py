@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.copy.copying import url_of
+from tests.copying.stores import url_of
 from tests.integrations.celery_apps.sides import compare
 
 pytestmark = [pytest.mark.subprocess, pytest.mark.server, pytest.mark.realtime, pytest.mark.timeout(450)]

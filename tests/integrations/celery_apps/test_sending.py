@@ -15,7 +15,7 @@ from kombu.common import Broadcast
 from flowfabric import FlowFabric, errors, sync
 from flowfabric.contracts import ClaimBatchArgs, CreateExecutionArgs
 from flowfabric.integrations.celery import attach
-from tests.copy.copying import url_of
+from tests.copying.stores import url_of
 from tests.support.polling import until
 
 pytestmark = pytest.mark.slow

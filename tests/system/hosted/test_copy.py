@@ -7,7 +7,7 @@ import pytest
 from flowfabric.cli import main
 from flowfabric.cli.exits import OK
 from flowfabric.cli.project import Project
-from tests.copy.copying import content_of, copy, is_open, submit
+from tests.copying.stores import content_of, copy, is_open, submit
 from tests.kit.dump import differences
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.realtime]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from flowfabric.cli.exits import UsageError, invalid_as_usage
 from flowfabric.cli.output import end_progress, print_note, print_progress, print_result
 from flowfabric.cli.session import password_of
-from flowfabric.copy.procedure import Side, copy_store, lift_fence
+from flowfabric.copying.procedure import Side, copy_store, lift_fence
 from flowfabric.stores.copy import Role
 
 if TYPE_CHECKING:

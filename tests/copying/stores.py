@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from flowfabric import FlowFabric, errors
-from flowfabric.copy.procedure import Side, copy_store
+from flowfabric.copying.procedure import Side, copy_store
 from flowfabric.stores.urls import store_for
 from tests.kit.dump import dump
 from tests.support import postgres, valkey

@@ -18,7 +18,7 @@ import msgspec
 
 from flowfabric import errors
 from flowfabric.audit import audit
-from flowfabric.copy import content
+from flowfabric.copying import content
 from flowfabric.core.records import KEYRING_ID, Execution, Keyring, WorkerRegistration, key_for
 from flowfabric.engine.engine import Engine
 from flowfabric.engine.operations.lists import load_one, load_records
@@ -31,7 +31,7 @@ from flowfabric.stores.urls import is_in_memory, is_server, store_for, store_for
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from flowfabric.copy.content import Progress
+    from flowfabric.copying.content import Progress
     from flowfabric.stores.passwords import PasswordFunction
 
 NAMED_MAX: Final = 3

@@ -11,12 +11,12 @@ from flowfabric import FlowFabric, Task
 from flowfabric.audit import audit
 from flowfabric.client.runs import held_token
 from flowfabric.contracts import ReadHashSeedArgs
-from flowfabric.copy import content
+from flowfabric.copying import content
 from flowfabric.core.events import UNTRIMMED_FAMILIES, Family
 from flowfabric.stores.clock import StoreClock, host_clock_ms
 from flowfabric.stores.sqlite import SqliteStore
 from flowfabric.stores.valkey.event_relay import EventRelay
-from tests.copy.copying import content_of, copy, is_open, opened, submit, url_of
+from tests.copying.stores import content_of, copy, is_open, opened, submit, url_of
 from tests.kit.dump import differences
 from tests.stores.builders import commit, event
 from tests.support.polling import until

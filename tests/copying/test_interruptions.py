@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from flowfabric import FlowFabric, errors
-from flowfabric.copy import content, procedure
+from flowfabric.copying import content, procedure
 from flowfabric.core.records import AttemptLog, RunLog
 from flowfabric.core.work import Frame, Trim
 from flowfabric.stores.copy import Role
@@ -18,7 +18,7 @@ from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.copy import ShardFences
 from flowfabric.stores.valkey.keys import Keys
 from flowfabric.stores.valkey.upgrade import LAYOUT
-from tests.copy.copying import (
+from tests.copying.stores import (
     Killed,
     content_of,
     copy,

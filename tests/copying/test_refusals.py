@@ -10,12 +10,12 @@ import pytest
 
 from flowfabric import FlowFabric, errors
 from flowfabric.contracts import RegisterWorkerArgs
-from flowfabric.copy import content, procedure
+from flowfabric.copying import content, procedure
 from flowfabric.core.records import AttemptLog, RunLog
 from flowfabric.core.work import Frame
 from flowfabric.stores.clock import StoreClock, host_clock_ms
 from flowfabric.stores.urls import store_for
-from tests.copy.copying import (
+from tests.copying.stores import (
     Killed,
     content_of,
     copy,
