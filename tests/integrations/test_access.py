@@ -39,9 +39,17 @@ def test_concurrent_first_calls_open_the_store_once(kind, url):
         _ = access_to(ff).app.engine
 
 
-@APPS
-def test_a_call_works_inside_the_loop_that_runs_a_call(kind, url):
-    access = access_to(kind(url))
+def test_closing_does_not_wait_for_the_first_start(url):
+    """A fork closes the store, and ``on_start`` may fork."""
+    access = access_to(ff := sync.FlowFabric(url))
+    ff.on_start(access.close)
+    submit(access)
+    assert count(access) == 1
+    access.close()
+
+
+def test_a_call_works_inside_the_sync_apps_own_loop(url):
+    access = access_to(sync.FlowFabric(url))
 
     async def nested():
         submit(access)

@@ -73,9 +73,9 @@ class AppAccess:
         self.app = app = ff._app if isinstance(ff, sync.FlowFabric) else ff
         self.carried, self.codecs, self.submissions = app._carried, app._codecs, app._submissions
         self._engines = app._engines
-        self._loop = ff._loop if isinstance(ff, sync.FlowFabric) else AppLoop(self._engines)
         self._spare_loop = AppLoop(self._engines)
-        """The loop for callers that block the first one."""
+        """The loop for callers that block an event loop, and whose engine no ``with`` block shares."""
+        self._loop = ff._loop if isinstance(ff, sync.FlowFabric) else self._spare_loop
         self._calls, self._calls_ended = 0, threading.Condition()
         self._closes_for_forks = False
 
@@ -83,20 +83,20 @@ class AppAccess:
         """Run a coroutine while the app is started, and wait for it. Open the store if that is needed.
 
         Raises:
-            RuntimeError: the caller blocks the only loop that could run it; see ``blocked_store_loop``.
+            RuntimeError: the caller blocks the only loop that has the store, as in an async ``on_start``.
         """
-        if self.blocked_store_loop() is not None:
+        blocked, owner = _blocked_loop(), self._engines.owner()
+        # Two of the program's loops that each have an engine could end up waiting for each other.
+        if blocked is not None and not (self.is_private or self._engines.is_kept_open()):
+            owner = None
+        if owner is not None and owner.loop is blocked:
             raise RuntimeError(INSIDE)
         with self._calls_ended:
             self._calls += 1
         try:
-            blocked, owner = _blocked_loop(), self._engines.owner()
-            # Two of the program's loops that each have an engine could end up waiting for each other.
-            if owner is not None and (blocked is None or self._has_one_engine):
+            if owner is not None:
                 return owner.call(make)
-            loop = (
-                self._spare_loop if blocked is not None and blocked is self._loop.portal.loop else self._loop
-            )
+            loop = self._loop if blocked is None else self._spare_loop
             loop.keep_started()
             return loop.portal.call(make)
         finally:
@@ -105,8 +105,8 @@ class AppAccess:
                 self._calls_ended.notify_all()
 
     def blocked_store_loop(self) -> AbstractEventLoop | None:
-        """Return the event loop that the caller blocks, if no other loop can have the store."""
-        if (blocked := _blocked_loop()) is None or not self._has_one_engine:
+        """Return the event loop that the caller blocks, if it has a private store."""
+        if (blocked := _blocked_loop()) is None or not self.is_private:
             return None
         owner = self._engines.owner()
         return blocked if owner is not None and owner.loop is blocked else None
@@ -173,10 +173,6 @@ class AppAccess:
     def blocking(self, run: Run[T]) -> sync.Run[T]:
         """Return the sync handle of an async run."""
         return sync.Run(self._loop.portal, run)
-
-    @property
-    def _has_one_engine(self) -> bool:
-        return self.is_private or self._engines.is_kept_open()
 
     def _close_for_fork(self) -> None:
         self._calls_ended.acquire()

@@ -14,6 +14,7 @@ from kombu.common import Broadcast
 
 from flowfabric import FlowFabric, errors, sync
 from flowfabric.contracts import ClaimBatchArgs, CreateExecutionArgs
+from flowfabric.integrations.access import access_to
 from flowfabric.integrations.celery import attach
 from tests.copying.stores import url_of
 from tests.support.polling import until
@@ -193,7 +194,30 @@ async def test_a_sync_app_works_after_an_async_view_has_sent_the_first_message(a
     attach(app, ff)
     app.send_task("job")
     assert await asyncio.to_thread(lambda: ff.runs().count()) == 1
-    ff.stop()
+    access_to(ff).close()
+
+
+async def test_a_message_from_an_async_view_does_not_outlast_the_apps_block(app, tmp_path):
+    ff, starts = sync.FlowFabric(f"sqlite:///{tmp_path}/work.db"), []
+    attach(app, ff)
+    with ff:
+        app.send_task("job")
+    ff.on_start(lambda: starts.append("start"))
+    with ff:
+        assert (ff.runs().count(), starts) == (1, ["start"])
+    access_to(ff).close()
+
+
+async def test_a_message_that_blocks_on_start_is_refused(app, tmp_path):
+    ff = FlowFabric(f"sqlite:///{tmp_path}/work.db")
+    attach(app, ff)
+
+    @ff.on_start
+    async def announce():
+        app.send_task("job")
+
+    with pytest.raises(RuntimeError, match="would deadlock"):
+        await ff.start()
 
 
 async def test_a_message_opens_a_store_that_the_program_has_closed(app, tmp_path):
@@ -238,6 +262,7 @@ FORKING = """
 import multiprocessing, sys
 from celery import Celery
 import flowfabric.sync
+from flowfabric.integrations.access import access_to
 from flowfabric.integrations.celery import attach
 
 app = Celery("shop", broker="memory://")

@@ -53,12 +53,12 @@ class AppLoop:
             self._is_kept &= self.portal.has_users
 
     def start_if_first_use(self) -> None:
-        """Start the app and keep it started, if it is not running and ``starts_on_use``."""
+        """Start the app and keep it started, if this loop cannot reach it and ``starts_on_use``."""
         engines, lock = self._engines, self.portal.start_lock
         # Wait for another thread's first use, since this call may need the budgets of its `on_start`.
         if self._is_opening and not engines.is_kept_open() and lock.acquire(timeout=OPENING_WAIT_S):
             lock.release()
-        if engines.find() is not None:
+        if self.portal.is_open and engines.find() is not None:
             return
         with lock:
             is_unused = not self.portal.has_users
@@ -83,6 +83,8 @@ class AppLoop:
 
     def stop_keeping(self) -> None:
         """Undo ``keep_started``, if it is in force."""
+        if not self._is_kept:  # A first start holds the lock during `on_start`, which may fork and call this.
+            return
         self.portal.require_outside()
         with self.portal.start_lock:
             was_kept, self._is_kept = self._is_kept, False

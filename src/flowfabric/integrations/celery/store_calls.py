@@ -23,7 +23,7 @@ _unawaited: Final[set[asyncio.Task[None]]] = set()
 def call_store(access: AppAccess, work: Callable[[AnyEngine], Coroutine[Any, Any, None]]) -> None:
     """Run a coroutine with a started engine, and wait for it.
 
-    Only if the caller blocks the one event loop that has the store, it runs after the return.
+    Only if the caller blocks the one event loop that has a private store, it runs after the return.
     """
 
     async def run() -> None:
