@@ -94,6 +94,7 @@ def test_the_wheel_prints_its_manual_which_adds_less_than_a_megabyte(tmp_path: P
         pages = [file for file in archive.infolist() if file.filename.startswith("flowfabric/manual/")]
     assert {page.filename for page in pages} == {f"flowfabric/manual/{name}.md" for name in manual_pages()}
     assert sum(page.compress_size for page in pages) < 1_000_000
+    assert "Upgrade steps" in (tmp_path / "flowfabric/manual/../CHANGELOG.md").read_text(encoding="utf-8")
     (tmp_path / "flowfabric/manual/retries.md").write_text("# From the wheel\n")
     command = [sys.executable, "-m", "flowfabric", "docs", "retries"]
     assert subprocess.check_output(command, cwd=tmp_path, text=True) == "# From the wheel\n"

@@ -16,7 +16,7 @@ from xml.etree import ElementTree as ET
 from tests.project.compat.releases import CannotJudge
 from tests.project.tree import ROOT
 
-OF_TODAY = ("src", "tests", "pyproject.toml", "LICENSE")
+OF_TODAY = ("src", "tests", "pyproject.toml", "CHANGELOG.md", "LICENSE")
 OF_THE_RELEASE = ("README.md", "docs", "examples", "deploy")
 PAGES = "tests/project/compat/released_pages.py"
 DRIVERS = ("docs/test_contract.py", "docs/test_typed.py", "examples/test_*.py")

@@ -8,7 +8,7 @@ import pytest
 from tests.project.docs.pages import PAGES, blocks, name_of
 from tests.project.docs.running import calls_of_the_command, parse_commands, read_documents, with_needs
 
-RELEASED = [page for page in PAGES if not name_of(page).startswith("tests/")]
+RELEASED = [page for page in PAGES if name_of(page).startswith(("README.md", "docs/", "examples/"))]
 
 
 @pytest.mark.parametrize(
