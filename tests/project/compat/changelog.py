@@ -23,9 +23,6 @@ def named_breaks(release, changelog=None):
 
 
 def is_named(line, steps):
-    """Return whether one step has a break's name, with or without its module, or else each of its words."""
+    """Return whether a step has a break's name. A command and its flag may also stand apart in one step."""
     name = line.partition(": ")[0]
-    return any(
-        set(name.split()) <= spans or any(span == name or span.endswith(f".{name}") for span in spans)
-        for spans in steps
-    )
+    return any(name in spans or (" --" in name and set(name.split()) <= spans) for spans in steps)

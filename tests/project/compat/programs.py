@@ -63,9 +63,11 @@ def check(release, jobs, logs):
         )
         report = tree / "junit.xml"
         lines = (
-            failures(report.read_text(encoding="utf-8")) if done.returncode == 1 and report.exists() else []
+            failures(report.read_text(encoding="utf-8"))
+            if done.returncode in {0, 1} and report.exists()
+            else []
         )
-    if done.returncode:
+    if lines or done.returncode:
         logs.mkdir(parents=True, exist_ok=True)
         (logs / "programs.log").write_text(done.stdout, encoding="utf-8")
         if not lines:

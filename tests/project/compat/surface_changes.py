@@ -26,12 +26,16 @@ def line_of(path, problem):
     match path:
         case ("python", module):
             return f"{module}: the module is {problem}"
+        case ("python", module, name, *rest) if not rest or rest[0] not in MEMBERS or len(rest) == 1:
+            name, where = f"{module}.{name}", "python"
         case ("python", where, name, *rest) | ("returned" as where, name, *rest):
             while len(rest) > 1 and rest[0] in MEMBERS:
                 name, rest = name + MEMBERS[rest[0]].format(rest[1]), rest[2:]
             where = f"in {where}" if path[0] == "python" else "a returned class"
         case ("command line" as where, verb, flag, *rest):
             name = f"{verb} {flag}"
+        case ("command line" as where, verb):
+            name, rest = f"flowfabric {verb}", []
         case ("http schema" as where, schema, "properties", field, *rest):
             name = f"{schema}.{field}"
         case (where, name, *rest):
@@ -93,11 +97,13 @@ def positional(parameters):
 
 def http_changes(old, new):
     """Compare routes, and then each named schema once."""
+    schemas, in_requests = old["components"]["schemas"], set()
+    gone = tuple(f"/schemas/{name}" for name in schemas.keys() - new["components"]["schemas"])
     for path, methods in old["paths"].items():
         for method, route in methods.items():
             now = new["paths"].get(path, {}).get(method)
-            yield from route_changes(("http route", f"{method.upper()} {path}"), route, now)
-    schemas, in_requests = old["components"]["schemas"], set()
+            found = route_changes(("http route", f"{method.upper()} {path}"), route, now)
+            yield from (change for change in found if not change[1].endswith(gone))  # That has its own line.
     pending = [route.get("requestBody") for methods in old["paths"].values() for route in methods.values()]
     while pending:
         named = set(re.findall(r'#/components/schemas/([^"]+)', json.dumps(pending))) - in_requests

@@ -28,16 +28,16 @@ def surface_of(http=HTTP, **names):
     ("today", "lines"),
     [
         ({"pay": lambda order, tries=3, *, note="": None, "refund": print}, []),
-        ({"charge": lambda order, tries=3: None}, ["pay: gone"]),
-        ({"pay": lambda order, tries=4: None}, ["pay(tries=): default 4 instead of 3"]),
-        ({"pay": lambda order: None}, ["pay(tries=): gone"]),
-        ({"pay": lambda order, note="", tries=3: None}, ["pay: parameters in another order"]),
-        ({"pay": lambda order, tries=3, *, by: None}, ["pay(by=): new, and required"]),
+        ({"charge": lambda order, tries=3: None}, ["shop.pay: gone (python)"]),
+        ({"pay": lambda order, tries=4: None}, ["pay(tries=): default 4 instead of 3 (in shop)"]),
+        ({"pay": lambda order: None}, ["pay(tries=): gone (in shop)"]),
+        ({"pay": lambda order, note="", tries=3: None}, ["shop.pay: parameters in another order (python)"]),
+        ({"pay": lambda order, tries=3, *, by: None}, ["pay(by=): new, and required (in shop)"]),
     ],
 )
 def test_a_changed_function_is_named(today, lines):
     released = surface_of(pay=lambda order, tries=3: None)
-    assert surface_changes.changes(released, surface_of(**today)) == [f"{line} (in shop)" for line in lines]
+    assert surface_changes.changes(released, surface_of(**today)) == lines
 
 
 @pytest.mark.central
@@ -87,10 +87,14 @@ def test_a_narrower_union_is_named_but_not_a_wider_one():
     assert surface_changes.changes(with_delay(int | None), with_delay(int)) == lines
 
 
-def test_a_module_and_a_flag_that_are_gone_are_named():
-    old = {"http": HTTP, "python": {"shop.old": {}}, "command line": {"list": {"--reason": {}}}}
+def test_a_module_a_command_and_a_flag_that_are_gone_are_named():
+    old = {"http": HTTP, "python": {"shop.old": {}}, "command line": {"list": {"--reason": {}}, "cost": {}}}
     new = {"http": HTTP, "python": {}, "command line": {"list": {}}}
-    lines = ["list --reason: gone (command line)", "shop.old: the module is gone"]
+    lines = [
+        "flowfabric cost: gone (command line)",
+        "list --reason: gone (command line)",
+        "shop.old: the module is gone",
+    ]
     assert surface_changes.changes(old, new) == lines
 
 
@@ -123,14 +127,24 @@ CHANGELOG = """
 
 
 @pytest.mark.central
-@pytest.mark.parametrize("name", ["Door", "Run.wait(timeout=)", "schedule --limit", "docs/steps.md"])
+@pytest.mark.parametrize("name", ["shop.Door", "Run.wait(timeout=)", "schedule --limit", "docs/steps.md"])
 def test_a_break_passes_if_the_first_line_of_a_new_upgrade_step_names_it(name):
     assert changelog.is_named(f"{name}: gone", changelog.named_breaks("0.2.0", CHANGELOG))
 
 
 @pytest.mark.central
 @pytest.mark.parametrize(
-    "name", ["EntryPoint", "Run", "Run.wait", "Run.cancel", "list --limit", "Task.sleep"]
+    "name",
+    [
+        "EntryPoint",
+        "Run",
+        "Run.wait",
+        "Run.cancel",
+        "list --limit",
+        "flowfabric list",
+        "shop.submit",
+        "Task.sleep",
+    ],
 )
 def test_no_other_mention_lets_a_break_pass(name):
     assert not changelog.is_named(f"{name}: gone", changelog.named_breaks("0.2.0", CHANGELOG))
