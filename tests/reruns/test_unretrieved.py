@@ -6,6 +6,7 @@ import gc
 import pytest
 
 from flowfabric import Task
+from tests.support.polling import until
 
 
 async def fail():
@@ -32,11 +33,19 @@ async def test_only_the_own_errors_of_a_rehearsed_handler_are_logged(ff, simulat
     caplog.clear()
     async with simulating(ff):
         await (await ff.submit(job)).result()
-    for record in caplog.records:
-        if record.name != "asyncio":
+    errors = set()
+
+    def logged():
+        gc.collect()
+        for record in caplog.records:
+            if record.name == "asyncio" and record.exc_info:
+                errors.add(record.exc_info[0])
             record.exc_info = record.args = None  # They keep the handler's tasks alive.
-    gc.collect()
-    logged = {record.exc_info[0] for record in caplog.records if record.name == "asyncio"}
+        return errors
+
     # asyncio reports every abandoned gather that was cancelled.
-    cancelled = {asyncio.CancelledError} if start is asyncio.gather else set()
-    assert logged == cancelled | ({ValueError} if fails else set())
+    expected = ({asyncio.CancelledError} if start is asyncio.gather else set()) | (
+        {ValueError} if fails else set()
+    )
+    await until(lambda: logged() >= expected)  # A step's thread may still refer to the handler.
+    assert logged() == expected
