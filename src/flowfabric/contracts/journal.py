@@ -42,6 +42,11 @@ FORMAT_5: Final = 5
 """The journal format in which a retry matches a failed attempt's records by their values."""
 FORMAT_6: Final = 6
 """The journal format that introduced shielded steps."""
+EDITION: Final = 2
+"""The rules that this release applies to the handlers of the runs that it begins. Up to 0.2.0, they were 1.
+
+Unlike a journal format, an edition keeps no worker from a run: one with an earlier edition lowers the run's.
+"""
 DRIFTED_CALLS_MAX: Final = 100
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]

@@ -32,7 +32,7 @@ from flowfabric.contracts.ids import (
     WorkerInstanceId,
 )
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.contracts.journal import FORMAT_4, JOURNAL_FORMAT, JournalEntry
+from flowfabric.contracts.journal import EDITION, FORMAT_4, JOURNAL_FORMAT, JournalEntry
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
     ENCODINGS_MAX,
@@ -368,6 +368,13 @@ class ClaimedWork(Value):
     rollback_cause: RollbackCause | None = None
     lost_alone: Amount = 0
     """How many of ``lost_leases`` it lost while it ran alone. Executions with fewer should run first."""
+    edition: Amount = 1
+    """The edition of the rules by which the handler runs; see ``ClaimBatchArgs``."""
+
+    @property
+    def has_earlier_rules(self) -> bool:
+        """Whether a release up to 0.2.0 has had a part in the run, which therefore ends by its rules."""
+        return self.edition < EDITION
 
     @property
     def has_fixed_result(self) -> bool:
@@ -455,6 +462,11 @@ class ClaimBatchArgs(Command[ClaimBatchResult]):
     """The kinds whose executions each need a process of the worker's pool."""
     process_limit: Annotated[int, Meta(ge=1, le=CLAIM_BATCH_MAX)] = 1
     """The number of executions of ``process_kinds`` at which the claim ends, even below ``limit``."""
+    edition: Amount = 1
+    """The latest edition of the rules for handlers that the worker knows.
+
+    A run has the earliest edition among the workers that have claimed it since its journal began.
+    """
 
     def validate(self) -> None:
         """Check the worker's capabilities and journal formats."""

@@ -140,6 +140,8 @@ class ClaimCandidateArgs(Command[ClaimCandidateResult]):
     """Whether the worker recognises inputs that a codec has written."""
     journal_formats: frozenset[int] | None = frozenset({1, 2})
     """The journal formats that the worker reads, or None for all, which is quicker to validate."""
+    edition: int = 1
+    """See ``ClaimBatchArgs.edition``."""
 
 
 class QueueByFormatArgs(Command[bool]):

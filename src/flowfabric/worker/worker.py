@@ -21,6 +21,7 @@ from msgspec import Meta
 
 from flowfabric import errors
 from flowfabric.contracts.check import check
+from flowfabric.contracts.journal import EDITION
 from flowfabric.contracts.leases import ClaimBatchArgs, LeaseTtlMs
 from flowfabric.contracts.limits import CLAIM_BATCH_MAX, WORKER_TTL_MS
 from flowfabric.contracts.workers import RegisterWorkerArgs
@@ -771,6 +772,7 @@ class Worker:
             reports_stops=True,
             encodings=frozenset({ARGUMENTS, CODED}),
             journal_formats=ALL_FORMATS,
+            edition=EDITION,
             kinds=frozenset(handlers) or NO_KINDS,
             process_kinds=frozenset(kind for kind, handler in handlers.items() if handler.process),
             versions={kind: handler.version for kind, handler in handlers.items() if handler.version},

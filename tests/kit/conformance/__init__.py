@@ -20,6 +20,7 @@ from tests.kit.conformance.budgets import BudgetConformance  # noqa: E402
 from tests.kit.conformance.commands import CommandConformance  # noqa: E402
 from tests.kit.conformance.declarations import DeclarationConformance  # noqa: E402
 from tests.kit.conformance.demand import DemandConformance  # noqa: E402
+from tests.kit.conformance.editions import EditionConformance  # noqa: E402
 from tests.kit.conformance.events import FeedConformance  # noqa: E402
 from tests.kit.conformance.failing import FailingConformance  # noqa: E402
 from tests.kit.conformance.fences import FenceConformance  # noqa: E402
@@ -49,6 +50,7 @@ __all__ = [
     "DeathConformance",
     "DeclarationConformance",
     "DemandConformance",
+    "EditionConformance",
     "FailingConformance",
     "FeedConformance",
     "FenceConformance",
@@ -89,6 +91,7 @@ class StoreConformance(
     DemandConformance,
     FailingConformance,
     HeldBackConformance,
+    EditionConformance,
     LaneConformance,
     LockConformance,
     FeedConformance,

@@ -25,7 +25,7 @@ last_mutation_at payload_encoding input_sha256 phase lease attempt continuation 
 attempt_count released required_capabilities started_at completed_at indexed has_result retention_from
 lease_id epoch worker_id worker_instance_id acquired_at expires_at ttl_ms attempt_id attempt_index
 attempt_type state ended_at stream_closed_at stream_closed_reason operation journal_format ran_ms
-kind_indexed lists_keys retention_hold input_binding
+kind_indexed lists_keys retention_hold input_binding edition
 """
 SHORT_NAMES: Final = dict(zip(_FREQUENT_FIELDS.split(), ascii_letters, strict=False))
 """The one-letter names under which the common fields of an execution are stored.

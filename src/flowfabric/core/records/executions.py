@@ -639,6 +639,12 @@ class Execution(Record, rename=SHORT_NAMES):
     """How many executions may hold the lock while this one does. None counts as one."""
     failing: tuple[FailingCall, ...] = ()
     """The calls that will be tried again, in the order of their first failures; see ``FailingMarker``."""
+    edition: int = 1
+    """The earliest edition of the workers that have claimed the execution since a claim began its journal.
+
+    A release up to 0.2.0 drops the field at its next write, so the execution then ends by that one's rules.
+    It has no meaning while ``version`` is 0.
+    """
 
     def __post_init__(self) -> None:
         if self.tags:

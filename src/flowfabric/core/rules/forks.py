@@ -195,6 +195,7 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
     fork.fixed_inputs = original.fixed_inputs
     if args.entries:
         fork.set_version(original.version)
+        fork.edition = original.edition
         fork.journal_format, fork.needs_format_5, fork.earlier_ends = (
             original.journal_format,
             original.needs_format_5,

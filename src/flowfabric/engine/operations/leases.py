@@ -417,6 +417,7 @@ def _claims_of(
             reads_arguments=ARGUMENTS in args.encodings,
             reads_coded=CODED in args.encodings,
             journal_formats=None if formats >= ALL_FORMATS else formats,
+            edition=args.edition,
         )
         for candidate in candidates
     ]

@@ -157,6 +157,7 @@ def _lease(
     lease = claim(work, execution, claimant)
     if not has_begun:
         execution.begin_journal(1, format_to_begin(claimed_formats(stated_formats)))
+    execution.edition = 1  # These commands state none.
     return lease
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from flowfabric import errors
 from flowfabric.contracts.inputs import InputBinding
+from flowfabric.contracts.journal import EDITION
 from flowfabric.contracts.leases import ClaimedWork, ReadNextClaimArgs
 from flowfabric.contracts.limits import RECLAIM_COUNT_MAX, SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import require_capabilities
@@ -193,6 +194,8 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         start_attempt(work, execution, claimant)
     if not version:
         execution.begin_journal(offered, format_to_begin(args.journal_formats or ALL_FORMATS))
+    if not version or args.edition < execution.edition:
+        execution.edition = args.edition
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     if not args.reads_coded and coded_header(payload.data, execution.payload_encoding):
@@ -263,7 +266,8 @@ def read_next_claim(work: Work, args: ReadNextClaimArgs) -> ClaimedWork:
         worker_id="",
         worker_instance_id="",
     )
-    as_if_claimed = replace(execution, lease=lease, attempt=attempt, deadline_at=None)
+    edition = execution.edition if execution.version else EDITION
+    as_if_claimed = replace(execution, lease=lease, attempt=attempt, deadline_at=None, edition=edition)
     claim = claimed_work(work, as_if_claimed, payload, resumed=True)
     return replace(claim, version=execution.version, lost_leases=0, lost_alone=0, closed_budget_ids=())
 
@@ -475,6 +479,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         version=execution.version,
         journal_format=execution.journal_format,
         created_at=execution.created_at,
+        edition=execution.edition,
     )
     if execution.input_name or execution.input_revision or execution.has_stale_quota_key:
         former = execution.forked_lock
