@@ -190,17 +190,12 @@ def _create_fork(work: Work, original: Execution, args: CopyJournalArgs) -> Exec
         fork.submitted_deadline_at = fork.deadline_at
         fork.submitted_deadline_ms = original.submitted_deadline_ms
     add_blocker(fork, COPYING)
-    fork.overlap = inherited_overlap(original)
+    fork.overlap, fork.fixed_inputs = inherited_overlap(original), original.fixed_inputs
     fork.inputs_of = original.inputs_of if original.flow_id is None else original.execution_id
-    fork.fixed_inputs = original.fixed_inputs
     if args.entries:
         fork.set_version(original.version)
-        fork.edition = original.edition
-        fork.journal_format, fork.needs_format_5, fork.earlier_ends = (
-            original.journal_format,
-            original.needs_format_5,
-            original.earlier_ends,
-        )
+        fork.journal_format, fork.edition = original.journal_format, original.edition
+        fork.needs_format_5, fork.earlier_ends = original.needs_format_5, original.earlier_ends
         if (notes := notes_of(work, original)) is not None:
             fork.notes_version = 1
             work.add(Notes(execution_id=args.fork_id, document=notes))

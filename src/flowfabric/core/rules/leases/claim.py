@@ -194,8 +194,7 @@ def claim_candidate(work: Work, args: ClaimCandidateArgs) -> ClaimCandidateResul
         start_attempt(work, execution, claimant)
     if not version:
         execution.begin_journal(offered, format_to_begin(args.journal_formats or ALL_FORMATS))
-    if not version or args.edition < execution.edition:
-        execution.edition = args.edition
+    execution.edition = execution.edition if version and execution.edition < args.edition else args.edition
     payload = work.read(Payload, args.execution_id)
     assert payload is not None
     if not args.reads_coded and coded_header(payload.data, execution.payload_encoding):
