@@ -20,7 +20,6 @@ from flowfabric.contracts.durations import GROUPED_NUMBER, parse_duration_ms
 from flowfabric.errors import InvalidInput
 from flowfabric.util import constants
 from flowfabric.util.spelling import similar_names
-from flowfabric.util.warning_codes import Code, codes_named
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, MutableMapping
@@ -180,7 +179,7 @@ def interval_ms(unit_ms: int) -> Callable[[str], int | None]:
 IGNORE_WARNINGS: Final = Setting(
     name="ignore_warnings",
     variable="FF_IGNORE_WARNINGS",
-    read=lambda text: codes_named(names(text)),
+    read=names,
     summary="the codes of the [warnings](warnings.md) to silence, separated by commas",
 )
 
@@ -741,9 +740,9 @@ def read_values(
     return {setting.name: _value_of(setting, flags, environment, file) for setting in settings}
 
 
-def ignored_warnings() -> frozenset[Code]:
+def ignored_warnings() -> tuple[str, ...]:
     """Return the codes that the environment silences."""
-    return frozenset(_value_of(IGNORE_WARNINGS, {}, os.environ, {}) or ())
+    return tuple(_value_of(IGNORE_WARNINGS, {}, os.environ, {}) or ())
 
 
 def _value_of(

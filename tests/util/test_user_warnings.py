@@ -78,12 +78,15 @@ async def test_a_simulation_silences_the_codes_of_the_deployed_app(monkeypatch):
         assert len(sim.warnings) == 1
 
 
-def test_a_misspelt_code_is_refused(monkeypatch):
-    with pytest.raises(errors.InvalidInput, match="such as 'value_changed'"):
-        FlowFabric(ignore_warnings=["value-changed"])
-    monkeypatch.setenv("FF_IGNORE_WARNINGS", "all")
-    with pytest.raises(errors.InvalidInput, match="FF_IGNORE_WARNINGS"):
-        FlowFabric()
+def test_an_unknown_code_is_named_and_stops_no_program(monkeypatch, caplog):
+    monkeypatch.setenv("FF_IGNORE_WARNINGS", "nobody_to_notify")
+    FlowFabric(ignore_warnings=["value-changed"])
+    misspelt, retired = caplog.messages
+    assert "or write 'value_changed'" in misspelt
+    assert "'nobody_to_notify'" in retired
+    assert retired.endswith("[setting_ignored]")
+    with pytest.raises(errors.InvalidInput, match="a list of codes"):
+        FlowFabric(ignore_warnings="value_changed")
 
 
 def test_the_rate_and_the_memory_are_bounded(caplog, monkeypatch):

@@ -92,7 +92,9 @@ def applied_settings(arguments: Namespace) -> Iterator[None]:
                 f"{file} has a character that environment variables cannot hold here. "
                 "Use a UTF-8 locale, such as LANG=C.UTF-8, or remove the character."
             ) from error
-        WarningLog(ignored_warnings()).make_default()
+        warnings = WarningLog()
+        warnings.ignore(ignored_warnings())
+        warnings.make_default()
         yield
     finally:
         for name in changes:

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from flowfabric.app import FlowFabric
     from flowfabric.handlers import Handler
     from flowfabric.util.user_warnings import WarningLog
-    from flowfabric.util.warning_codes import Code
     from flowfabric.worker.extensions import WorkerExtension
 
 T = TypeVar("T")
@@ -149,11 +148,11 @@ class AppAccess:
         """The app's log of warnings, which a simulation replaces."""
         return self.app._warnings
 
-    def configure(self, *, strict: bool | None, ignore_warnings: frozenset[Code]) -> None:
+    def configure(self, *, strict: bool | None, ignore_warnings: tuple[str, ...]) -> None:
         """Apply a framework's settings for these options of the app."""
         if strict is not None:
             self.app._strict = strict
-        self.warnings.ignored |= ignore_warnings
+        self.warnings.ignore(ignore_warnings)
 
     def add_extension(self, name: str, extension: WorkerExtension) -> None:
         """Extend the app's workers, in place of an earlier extension of this name."""

@@ -7,6 +7,7 @@ Each app has a ``WarningLog``. A warning that arises outside any app's work, as 
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter, OrderedDict
 from contextlib import contextmanager
@@ -14,11 +15,13 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from weakref import WeakSet
 
+from flowfabric.util.spelling import similar_names
 from flowfabric.util.warning_codes import PER_RUN, Code
 
 if TYPE_CHECKING:
-    import logging
     from collections.abc import Iterable, Iterator
+
+_logger = logging.getLogger("flowfabric")
 
 REMEMBERED_MAX: Final = 4_096
 """The number of warnings that are not logged again. Beyond it, the oldest is forgotten."""
@@ -61,6 +64,17 @@ class WarningLog:
         self._logged: OrderedDict[int, None] = OrderedDict()
         self._minutes: dict[Code, tuple[float, int]] = {}
         self._omitted = Counter[Code]()
+
+    def ignore(self, names: Iterable[str]) -> None:
+        """Ignore the codes with these names too. An unknown name, which may be retired, causes a warning."""
+        known, names = {str(code): code for code in Code}, list(map(str, names))
+        self.ignored |= {known[name] for name in names if name in known}
+        for name in names:
+            if name not in known:
+                similar = similar_names(name, known)
+                remedy = f"Remove it, or write {similar[0]!r}" if similar else "Remove it"
+                with self.applied():
+                    warn(_logger, Code.SETTING_IGNORED, f"no warning to ignore has the code {name!r}", remedy)
 
     def make_default(self) -> None:
         """Take the warnings that arise outside any app's work from now on."""

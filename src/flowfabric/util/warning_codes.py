@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, unique
-from typing import TYPE_CHECKING, Final
-
-from flowfabric.util.spelling import similar_names
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from typing import Final
 
 
 @unique
@@ -103,13 +98,3 @@ PER_RUN: Final = frozenset(
     }
 )
 """The warnings that may call for action on one run or due time, and are therefore logged for each."""
-
-
-def codes_named(names: Iterable[object]) -> frozenset[Code]:
-    """Return the codes with these names. An unknown name raises ``ValueError`` with a valid example."""
-    known, wanted = {str(code): code for code in Code}, list(map(str, names))
-    for name in wanted:
-        if name not in known:
-            example, *_ = *similar_names(name, known), str(Code.INPUT_IGNORED)
-            raise ValueError(f"a list of warning codes, such as {example!r}")
-    return frozenset(known[name] for name in wanted)

@@ -42,7 +42,7 @@ from flowfabric.reruns.calls import engine_code
 from flowfabric.sync import FlowFabric
 from flowfabric.task import SyncTask
 from flowfabric.util.user_warnings import warn
-from flowfabric.util.warning_codes import Code, codes_named
+from flowfabric.util.warning_codes import Code
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, exceptions, signals, task_backends
@@ -100,13 +100,8 @@ class FlowFabricBackend(BaseTaskBackend):
         super().__init__(alias, params)
         try:
             self._options = options = msgspec.convert(self.options, Options)
-            ignored = codes_named(options.ignore_warnings)
         except msgspec.ValidationError as error:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
-        except ValueError as error:
-            raise ImproperlyConfigured(
-                f"TASKS[{alias!r}]['OPTIONS']['ignore_warnings'] must be {error}"
-            ) from None
         app = (
             import_string(options.app)
             if options.app
@@ -119,7 +114,7 @@ class FlowFabricBackend(BaseTaskBackend):
             )
         self.ff = _apps.setdefault((alias, options), app)
         self._access = access_to(self.ff)
-        self._access.configure(strict=options.strict, ignore_warnings=ignored)
+        self._access.configure(strict=options.strict, ignore_warnings=options.ignore_warnings)
         self._access.open_on_first_use()
 
     @property
