@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from flowfabric.contracts.policy import Backoff
     from flowfabric.core.records import Execution
 
+TRANSIENT: Final = "transient"
+"""The category of a ``Retry`` that states none."""
 SELF_REPORTED: Final = "self_reported"
 """The category of a failure that its handler has reported already, and which starts no failure hook."""
 NEVER_RETRIED: Final = frozenset(
@@ -64,13 +66,6 @@ def may_retry(policy: RetryPolicy | None, category: str, retry_count: int) -> bo
     if policy is None or category in NEVER_RETRIED or retry_count >= policy.max_retries:
         return False
     return not policy.retryable_categories or category in policy.retryable_categories
-
-
-def is_unlisted(policy: RetryPolicy | None, category: str, retry_count: int) -> bool:
-    """Return whether only the policy's list of categories keeps a failure from being retried."""
-    if policy is None or may_retry(policy, category, retry_count):
-        return False
-    return may_retry(replace(policy, retryable_categories=()), category, retry_count)
 
 
 def retry_delay_ms(backoff: Backoff, retry_count: int, random: float) -> int:

@@ -34,7 +34,6 @@ class Code(Enum):
     STEP_BLOCKS_LOOP = "A plain function that is a step of an async handler has held up the event loop."
     STEP_IN_THREAD_POOL = "A declared step was called in a bare thread pool while a handler was running."
     LOOP_BLOCKED = "Code has blocked a worker's event loop for seconds."
-    RETRY_NOT_LISTED = "A `Retry` without a category is not retried, because `retry_on` does not list it."
     WORK_OUTSIDE_STEP = "A run is suspended while code outside steps is busy, so that code starts again."
     INTERRUPT_SWALLOWED = "A handler has caught the interrupt that should have stopped it."
     SIGNALS_UNREAD = "A run has completed without reading signals that it accepted."

@@ -33,7 +33,7 @@ from flowfabric.contracts.journal import (
 )
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.core.journal.roles import JournalKey, Role, shown_parts, unescape
-from flowfabric.core.policies import may_retry, retry_delay_ms
+from flowfabric.core.policies import TRANSIENT, retry_delay_ms
 from flowfabric.frameworks.flask_contexts import FLASK, step_in_app_context
 from flowfabric.handlers.error_conditions import TIMEOUT, UNSTATED, is_listed
 from flowfabric.handlers.exceptions import Fatal, Retry, is_marked_final
@@ -45,7 +45,7 @@ from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
-from flowfabric.task.calls.step_warnings import TRANSIENT, warn_of_late_success, warn_of_unlisted_retry
+from flowfabric.task.calls.step_warnings import warn_of_late_success
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import Cleanup, is_out_of_budget, leaves
 from flowfabric.task.journal.journal import JournalCall, waits_label
@@ -501,12 +501,8 @@ class Tries:
             return not is_marked_final(error)
         if is_listed(error, options.retry_on, category):
             return True
-        # A Retry may be meant for the handler's slower retries.
-        claim = self._journal.claim
-        policy = None if claim.policy is None or claim.rollback else claim.policy.retry_policy
-        if not (may_retry(policy, TRANSIENT, 0) or may_retry(policy, Retry.__name__, 0)):
-            warn_of_unlisted_retry(error, self.describe(), place="step")
-        return False
+        is_asked = any(isinstance(leaf, Retry) and leaf.category == TRANSIENT for leaf in leaves(error))
+        return is_asked and not self._journal.claim.has_earlier_rules
 
     async def _record(self, failed_try: FailedTry, error: Exception, next_at: int) -> None:
         """Store a failed try in a new entry, or in place of the latest."""

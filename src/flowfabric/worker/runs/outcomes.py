@@ -24,12 +24,11 @@ from flowfabric.contracts.executions import (
 )
 from flowfabric.contracts.journal import FailedStep
 from flowfabric.contracts.reads import ServerTimeArgs
-from flowfabric.core.policies import is_unlisted, retry_delay_ms
+from flowfabric.core.policies import retry_delay_ms
 from flowfabric.handlers.error_conditions import is_listed
 from flowfabric.handlers.exceptions import logged_traceback
 from flowfabric.reruns.interrupts import HeldBackInterrupt, Interrupt
 from flowfabric.task.calls.backoff import hint_ms, timed_retry, wait_ms_of
-from flowfabric.task.calls.step_warnings import warn_of_unlisted_retry
 from flowfabric.task.journal.failures import Failure, is_out_of_budget
 from flowfabric.task.leases.engine import LEASE_LOST
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase, Stop
@@ -192,11 +191,6 @@ def _log_failure(lease: Lease, failed: Failed, *, is_final: bool) -> None:
         log.info("%s has failed and will be retried", claim.execution_id, exc_info=failed.error)
         return
     log.error("%s has failed and will not be retried", claim.execution_id, exc_info=failed.error)
-    policy = None if claim.policy is None or claim.rollback else claim.policy.retry_policy
-    is_final_anyway = failed.is_given_up or is_out_of_budget(failed.error)
-    if not is_final_anyway and is_unlisted(policy, failed.category, claim.retry_count):
-        subject = f"the handler {claim.execution_kind!r} of {claim.execution_id}"
-        warn_of_unlisted_retry(failed.error, subject, place="handler")
     if lease.left_steps is not None and not lease.has_registered:  # Otherwise the rollback warns.
         lease.left_steps.warn()
 

@@ -19,11 +19,12 @@ from flowfabric.contracts.executions import (
     RetryScheduled,
     TerminalFailed,
 )
+from flowfabric.contracts.journal import EDITION
 from flowfabric.contracts.limits import SAFE_INTEGER_MAX
 from flowfabric.contracts.policy import RetryPolicy, parse_policy, parse_retry_policy
 from flowfabric.contracts.states import AttemptLifecycle, BlockingReason, TerminalOutcome
 from flowfabric.core.events import Family
-from flowfabric.core.policies import adopt_policy, may_retry, retry_delay_ms
+from flowfabric.core.policies import TRANSIENT, adopt_policy, may_retry, retry_delay_ms
 from flowfabric.core.records import Execution, FailedSpan, Traceback
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.delay import yield_lease
@@ -132,6 +133,8 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
     policy = (
         None if execution.rollback or args.is_final else retry_policy_of(execution, args.retry_policy_json)
     )
+    if policy is not None and args.failure_category == TRANSIENT and execution.edition >= EDITION:
+        policy = replace(policy, retryable_categories=())  # The handler has asked for this retry.
     outcome: FailExecutionResult
     if policy is not None and may_retry(policy, args.failure_category, execution.retry_count):
         outcome = schedule_retry(
