@@ -51,13 +51,12 @@ from flowfabric.task.journal.signals import (
     has_type_changed,
     unreadable_signal,
 )
+from flowfabric.task.journal.slips import Slip, refuse_call
 from flowfabric.task.journal.waits import Wait, enclosing_groups
 from flowfabric.task.matching.fingerprints import digest_of
 from flowfabric.task.step_definitions import declared_call
 from flowfabric.util.arguments import milliseconds, names
 from flowfabric.util.blocks import transparent_context
-from flowfabric.util.user_warnings import warn
-from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -188,12 +187,11 @@ class ApprovalWait:
             if self._journal_key not in journal.recorded:
                 check(self._request)
                 if self._notify is not None and not (self._terms.of or self._terms.escalate_to):
-                    warn(
-                        log,
-                        Code.NOBODY_TO_NOTIFY,
-                        f"the approval {self._name!r} names nobody, so `notify` is never called",
-                        "Pass `of`, or send the notification in a step",
+                    reason = (
+                        f"the approval {self._name!r} names nobody, so `notify` would never be called. Pass "
+                        "`of`, or send the notification in a step"
                     )
+                    refuse_call(journal, Slip(reason, "the question opens, and nobody is notified"))
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             for recorded in self._question.prompt.choices:
                 await self._settle_arguments(recorded.payload.encode())

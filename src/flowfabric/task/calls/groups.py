@@ -31,7 +31,6 @@ from flowfabric.reruns.calls import LAST
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.declared_steps import MappedSteps
-from flowfabric.task.calls.step_warnings import check_child_options
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.tries import Invoke
 from flowfabric.task.journal.checks import Repetition
@@ -102,7 +101,6 @@ async def map_items(
     if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
         raise arguments.refusal("concurrency", concurrency, "a whole number, 1 or more")
     if is_handler(function):
-        check_child_options("map", options)
         return await map_children(
             runtime,
             function,

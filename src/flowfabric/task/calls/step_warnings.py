@@ -1,14 +1,11 @@
-"""The warnings about a step's result and options."""
+"""The warnings about a step's result."""
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec.lost_types import first_change
-from flowfabric.handlers.exceptions import Retry
-from flowfabric.task.journal.failures import leaves
-from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -16,9 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 log = logging.getLogger("flowfabric.worker")
-
-TRANSIENT: Final = Retry().category
-"""The category of a ``Retry`` that states none."""
 
 
 def warn_of_lost_type(step: str, function: Callable[..., Any], returned: Any, decoded: Any) -> None:
@@ -47,33 +41,4 @@ def warn_of_late_success(step: str) -> None:
         Code.STEP_AFTER_END,
         f"{step} has succeeded after the run was cancelled or had expired, so it is not recorded",
         "Unless an earlier compensation covers its effect, undo that by hand, and give the step shield=True",
-    )
-
-
-def warn_of_unlisted_retry(error: BaseException, subject: str, *, place: str) -> None:
-    """Warn if an error that ``retry_on`` does not list is, or contains, a ``Retry`` without a category."""
-    if any(isinstance(leaf, Retry) and leaf.category == TRANSIENT for leaf in leaves(error)):
-        warn(
-            log,
-            Code.RETRY_NOT_LISTED,
-            f"{subject} has raised Retry and has retries left, but its retry_on does not list Retry, so it "
-            "is not retried",
-            "Add Retry to retry_on, or to give_up_on if this is intended",
-            place=place,
-        )
-
-
-def check_child_options(method: str, options: StepOptions) -> None:
-    """Warn if children are submitted through a task that has options for steps."""
-    if options is not NO_OPTIONS and options != NO_OPTIONS:
-        warn_of_ignored_options(f"task.{method} of a handler", "Set them on the child's handler instead")
-
-
-def warn_of_ignored_options(method: str, remedy: str) -> None:
-    """Warn that a method of a task from ``with_options`` does not use those options."""
-    warn(
-        log,
-        Code.OPTIONS_IGNORED,
-        f"{method} ignores the options of with_options, which apply only to steps",
-        remedy,
     )
