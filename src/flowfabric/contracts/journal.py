@@ -48,6 +48,7 @@ EDITION: Final = 2
 Unlike a journal format, an edition keeps no worker from a run: one with an earlier edition lowers the run's.
 """
 DRIFTED_CALLS_MAX: Final = 100
+CHANGED_ARGUMENTS_MAX: Final = 100
 
 Ordinal: TypeAlias = Annotated[int, Meta(ge=0, le=U32_MAX)]
 StepValue: TypeAlias = Annotated[bytes, Meta(max_length=JOURNAL_BYTES_MAX)]
@@ -164,6 +165,8 @@ class JournalEntry(Value):
     """The attempt that has registered the compensation, if the entry is one and that is known."""
     sequence: tuple[Amount, Amount] | None = None
     """The lease's epoch and the write's number, which order the entries of one millisecond, if known."""
+    changed_arguments: tuple[Amount, ...] = ()
+    """If a step has changed its plain arguments, the digest of each as the step has left it."""
 
 
 class CachedEntry(Value):
@@ -276,6 +279,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """Whether the compensation that has run is an ``on_end`` function from before the first step or wait."""
     received_signals: Amount = 0
     """With a compensation that has run, the number of signals that the journal's waits have received."""
+    changed_arguments: Annotated[tuple[Amount, ...], Meta(max_length=CHANGED_ARGUMENTS_MAX)] = ()
+    """See ``JournalEntry.changed_arguments``."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

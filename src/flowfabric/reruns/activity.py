@@ -13,6 +13,8 @@ import time
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from contextvars import Context
+from inspect import CORO_CREATED, getcoroutinestate
+from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from flowfabric.reruns.awaits import (
@@ -157,8 +159,12 @@ class HandlerRun(ABC):
         is_over: whether the handler has ended.
         left_with: the interrupt for which the handler's task was cancelled, or None.
         run_calls: the ``RunCalls`` that journals calls to other runs, or None if they are not journalled.
+        dropped: the first call that the handler has dropped without ``await``; see ``dropped_coroutines``.
+        abandoned: the ids of the coroutines that code had yet to await when it failed or was cancelled.
     """
 
+    dropped = ""
+    abandoned: set[int] | None = None
     package = ""
     salt = moves = 0
     has_old_names = has_old_order = has_pool_threads = has_lent = is_over = False
@@ -456,6 +462,14 @@ class HandlerRun(ABC):
     @abstractmethod
     def _calling_branch(self, task: asyncio.Task[Any]) -> Participant | None:
         """Return the current branch of a blocked asyncio task, or None if it is inside a ``Task`` call."""
+
+    def note_abandoned(self, frames: Iterable[FrameType]) -> None:
+        """Add the coroutines in the variables of frames that fail or are cancelled to ``abandoned``."""
+        for frame in frames:
+            for value in frame.f_locals.values():
+                if type(value) is CoroutineType and getcoroutinestate(value) == CORO_CREATED:
+                    self.abandoned = self.abandoned or set()
+                    self.abandoned.add(id(value))
 
     def has_busy_steps(self, *, members: bool = True, within: object = None) -> bool:
         """Return whether any running step is doing work, as opposed to waiting in a ``Task`` method.

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from enum import Enum, auto
+from traceback import walk_tb
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -233,6 +234,11 @@ def inner_futures(future: Any) -> list[Any]:
 def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
     """Return the frames in which a task is suspended, outermost first."""
     return [frame for _, frame in _stack(task)]
+
+
+def frames_ended_by(error: BaseException) -> list[FrameType]:
+    """Return the frames through which an exception has passed, outermost first."""
+    return [frame for frame, _ in walk_tb(error.__traceback__)]
 
 
 def _stack(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from weakref import ref
 
 from flowfabric.reruns.activity import HandlerRun
-from flowfabric.reruns.awaits import context_of
+from flowfabric.reruns.awaits import context_of, frames_ended_by
 from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
 from flowfabric.reruns.interrupts import is_interrupt
 from flowfabric.util.blocks import transparent_context
@@ -368,6 +368,8 @@ class BranchCoroutine(CoroutineWrapper):
         except BaseException as error:
             # This clause also catches the StopIteration that is raised when the coroutine returns.
             self._end()
+            if type(error) is not StopIteration and not branch.is_in_step:
+                branch.run.note_abandoned(frames_ended_by(error))
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise ExitInBranch(f"{type(error).__name__} was raised in a branch of the handler") from error
             if is_interrupt(error):

@@ -174,3 +174,28 @@ def test_a_handler_that_submits_is_checked(shell, monkeypatch, *, app_class, kin
     assert shell.run("check", "release:ff")[0] == code
     assert "1 unfinished runs checked" in shell.err
     assert "post" not in shell.run("list")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_step", [True, False])
+def test_code_that_raises_before_the_runs_wait_fails_the_check(shell, monkeypatch, has_step):
+    def release(*fields):
+        app = FlowFabric(shell.url, strict=True)
+
+        @app.handler
+        async def order(task: Task) -> None:
+            answer = await task.step("extract", lambda: {"vendor": "x"}) if has_step else {"vendor": "x"}
+            [answer[name] for name in fields]
+            try:
+                int("none")
+            except ValueError:
+                await task.wait_for_signal("go")
+
+        return app
+
+    apps = SimpleNamespace(old=release("vendor"), new=release("vendor", "iban"))
+    monkeypatch.setitem(sys.modules, "releases", apps)
+    asyncio.run(begin(apps.old))
+    assert shell.run("check", "releases:old") == (0, "")
+    code, output = shell.run("check", "releases:new")
+    assert (code, "raised before the wait that the run is in" in output) == (1, True)

@@ -17,6 +17,7 @@ from flowfabric.cli.session import open_engine, pages, run, use_store_of
 from flowfabric.cli.verbs.worker import load_app
 from flowfabric.contracts.filters import ExecutionFilter
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
+from flowfabric.contracts.states import PublicState
 from flowfabric.engine.duties import without_duties
 from flowfabric.errors import ExecutionNotFound
 from flowfabric.stores.urls import without_upgrades
@@ -59,6 +60,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace, unjournalled: set[st
                     dependencies=app._dependencies,  # noqa: SLF001
                     carried=app._carried,  # noqa: SLF001
                     source_digest=source_digest,
+                    is_waiting=row.public_state is PublicState.SUSPENDED,
                     strict=arguments.strict or app._strict,  # noqa: SLF001
                 )
         except ExecutionNotFound:  # The execution was deleted after it was listed.
@@ -74,6 +76,7 @@ async def _check_all(app: FlowFabric, arguments: Namespace, unjournalled: set[st
             with redirect_stdout(sys.stderr), unlogged_outcomes(), reading_from(engine, app._engines):  # noqa: SLF001
                 findings = await asyncio.gather(*(check_one(engine, row) for row in rows))
             for row, finding in zip(rows, findings, strict=True):
+                checked += finding is None or finding.held_back
                 if finding is None:
                     continue
                 held_back += finding.held_back
@@ -84,9 +87,10 @@ async def _check_all(app: FlowFabric, arguments: Namespace, unjournalled: set[st
                     print_result(arguments, document | {"reason": finding.reason}, line)
                 else:
                     print_note(f"not checked: {line}")
-            checked += len(rows)
     for kind, count in sorted(other_kinds.items()):
         if kind not in unjournalled:
             print_note(f"not checked: {count} of the handler {kind!r}, which this app does not have")
-    print_note(f"{checked - unchecked} unfinished runs checked, {held_back} would be held back or go wrong")
+            unchecked += count
+    summary = f"{checked} unfinished runs checked, {held_back} would be held back or go wrong"
+    print_note(f"{summary}, and {unchecked} could not be checked" if unchecked else summary)
     return REFUSED if held_back else OK

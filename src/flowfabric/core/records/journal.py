@@ -46,6 +46,7 @@ class JournalRecord(Record):
     is_on_end: bool = False
     sequence: tuple[int, int] | None = None
     attempt_index: int | None = None
+    changed_arguments: tuple[int, ...] = ()
 
     @property
     def identity(self) -> str:

@@ -139,6 +139,7 @@ def _record(
             process=None if sleep is None else sleep.process,
             fingerprint=0 if step is None else step.fingerprint,
             basis=0 if step is None else step.basis,
+            changed_arguments=() if step is None else step.changed_arguments,
             started_at=None if args.took_ms is None else max(ended_at - args.took_ms, lease.acquired_at),
             ended_at=None if ended_at == work.now else ended_at,
             role=role,
@@ -508,4 +509,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         is_on_end=record.is_on_end,
         sequence=record.sequence,
         attempt_index=record.attempt_index,
+        changed_arguments=record.changed_arguments,
     )

@@ -12,6 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from flowfabric.reruns import dropped_coroutines
 from flowfabric.reruns.activity import NoSlot
 from flowfabric.reruns.awaits import Join, State, awaited_lock, held_locks
 from flowfabric.reruns.branches import Branch, BranchingRun
@@ -35,9 +36,10 @@ ITERATIONS_MAX: Final = 500
 _COSTS: Final = {
     "semaphores": "A re-run at a semaphore that it shares with other runs may be held back for a while",
     "shield": "A handler that waits inside asyncio.shield keeps its worker for longer",
+    "await": "A call without `await` does not hold its run back",
     "anyio": "A handler that uses AnyIO may keep its worker for longer, or be held back in a re-run",
 }
-"""The checks whose failure costs only time, so that no handler needs to be held back in advance."""
+"""The checks whose failure leaves correct handlers correct, so that none needs to be held back in advance."""
 
 _results: Final[dict[tuple[type, str], bool]] = {}
 
@@ -53,6 +55,7 @@ async def verify(hooks: LoopHooks) -> tuple[str, ...]:
         return broken
     await _verify(hooks, "semaphores")
     await _verify(hooks, "shield")
+    await _verify(hooks, "await")
     await verify_anyio(hooks)
     return ()
 
@@ -206,6 +209,11 @@ async def _has_shield(root: Branch, gate: Gate) -> bool:
         await waiting
 
 
+async def _has_dropped_coroutines(root: Branch, gate: Gate) -> bool:
+    dropped_coroutines.probe()  # type: ignore[unused-coroutine]
+    return bool(root.run.dropped)
+
+
 async def _has_anyio(root: Branch, gate: Gate) -> bool:
     """Check that an overdue scope sets a timer that can fire early, and that waits are recognised."""
     anyio: Any = sys.modules["anyio"]
@@ -230,5 +238,6 @@ CHECKS: Final = {
     "threads": _has_threads,
     "semaphores": _has_semaphores,
     "shield": _has_shield,
+    "await": _has_dropped_coroutines,
     "anyio": _has_anyio,
 }

@@ -20,6 +20,7 @@ import asyncio
 import importlib
 import sys
 import threading
+import warnings
 from collections import Counter
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
@@ -28,6 +29,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from flowfabric.frameworks.django import call_and_close, refresh_shared_connections
+from flowfabric.reruns import dropped_coroutines
 from flowfabric.reruns.branches import active_branch, current_gate
 from flowfabric.reruns.calls import ANYIO, SLEEP, TIMEOUT, Timer, current_call
 from flowfabric.reruns.loop.future_sets import set_in_order
@@ -67,6 +69,8 @@ def install(loop: asyncio.AbstractEventLoop) -> LoopHooks:
         if not _installed:
             _patch("timeouts", asyncio.Timeout, "reschedule", _reschedule)
             _patch("as_completed", asyncio.tasks, "set", set_in_order)
+            _patch("await", warnings, dropped_coroutines.HOOK, dropped_coroutines.note_dropped)
+            dropped_coroutines.watch_collector()
             if sys.version_info < (3, 13):
                 _patch("task groups", asyncio.TaskGroup, "_on_task_done", _on_task_done)
         if loop not in _installed:

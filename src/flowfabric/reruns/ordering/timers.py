@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextvars import Context
 from typing import TYPE_CHECKING
 
-from flowfabric.reruns.awaits import State
+from flowfabric.reruns.awaits import State, frames_of
 from flowfabric.reruns.calls import REPEATS_MAX, SLEEP, Timer, next_tick
 
 if TYPE_CHECKING:
@@ -75,6 +75,8 @@ class Timers:
             self._code.line(timer.branch.path).timeouts += 1
             timer.fired_at = next_tick(), position
             self.fired.append(timer)
+            if timer.task is not None:
+                self._code.run.note_abandoned(frames_of(timer.task))
         timer.fire()
 
     def add_deadline(self, timer: Timer, due_at: int | None) -> None:

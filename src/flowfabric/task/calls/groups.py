@@ -25,7 +25,7 @@ from flowfabric.core.journal.order import Flag
 from flowfabric.core.journal.roles import GROUP_STOP_SUFFIX, JournalKey, Role
 from flowfabric.handlers import BoundCall, Handler
 from flowfabric.reruns.activity import GRACE_S
-from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.awaits import Join, frames_ended_by
 from flowfabric.reruns.branches import Member, begin_member, journal_name
 from flowfabric.reruns.calls import LAST
 from flowfabric.reruns.interrupts import Interrupt
@@ -337,6 +337,7 @@ class Group:
                 # If the handler is being suspended, its waits are cancelled. That is not a failure of the
                 # branch.
                 self._runtime.leased.lease.require_write()
+                self._runtime.run.note_abandoned(frames_ended_by(error))
                 if counts and not self._is_decided:
                     self._failures[index] = error
             else:

@@ -21,6 +21,7 @@ from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
 from flowfabric.task.leases.lease import Phase
+from flowfabric.task.matching.changed_arguments import note_change, repeat_change
 from flowfabric.task.matching.fingerprints import fingerprinted_values, is_mutable, step_digest
 from flowfabric.task.step_definitions import definition_of, unwrapped
 
@@ -140,6 +141,8 @@ async def run_step(
         runtime.matcher.compare(journal_key, entry, fingerprint, values, step_digest, basis=basis)
         if entry is not None:
             call.ended_at(entry.recorded_at, is_wait=False)
+            if entry.changed_arguments:
+                repeat_change(runtime, entry, function, returns)
             if register is not None:
                 await register(call, journal_key, journal.value_of(entry, returns))
             return journal.value_of(entry, returns)
@@ -162,6 +165,8 @@ async def run_step(
             # The function mutated its arguments. A re-run skips the function and may see other argument
             # values, so no fingerprint is stored.
             fingerprint = 0
+            if role is Role.STEP:
+                fields["changed_arguments"] = note_change(runtime, journal_key, function, value)
         try:
             recording = journal.record_result(
                 journal_key,

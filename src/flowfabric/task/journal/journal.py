@@ -44,6 +44,7 @@ from flowfabric.task.journal.gate_log import GateLog
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
+from flowfabric.task.journal.slips import Slip, require_no_slip
 from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
@@ -80,6 +81,8 @@ class Journal(Entries):
         shielded: the shielded steps, if this run has reached one or an earlier run may have left one.
         version: the handler's version, if it has one.
         is_strict: whether a broken contract holds the run back.
+        holds_slips: whether the checks that a run of an earlier edition is spared do so; see ``slips``.
+        slip: the slip that holds the run back before its next call or its end, if any.
         holds_misfits: whether code that does not fit the journal does so.
         checks_submissions: whether a new submission in the place of a recorded one is such a misfit.
         has_read_run_state: whether the handler has read a value that differs between runs by nature, such as
@@ -87,6 +90,7 @@ class Journal(Entries):
     """
 
     has_read_run_state = False
+    slip: Slip | None = None
     returned_failures: ReturnedFailures | None = None
     shielded: ShieldedSteps | None = None
 
@@ -102,6 +106,7 @@ class Journal(Entries):
         claim = self.claim
         self.run, self.root, self.version = run, root, code.version
         self.is_strict = code.is_strict and not claim.is_strictness_waived
+        self.holds_slips = self.is_strict and not claim.has_earlier_rules
         self.checks_submissions = self.is_strict or code.holds_misfits
         self.holds_misfits = bool(code.version) or self.checks_submissions
         self.tracing, self.handler = code.tracing, code.handler
@@ -345,6 +350,8 @@ class Journal(Entries):
             await (park(replay, Join()) if replay else Join())
         if self.leased.lease.is_rehearsal:
             self.leased.lease.require_call()
+        if self.run.dropped or self.slip:
+            require_no_slip(self)
         if log is not None and (self.checks.is_rerun or self._broken_hooks):
             await self._require_fit(call, log.gate, is_wait=is_wait)
         if self.checks.drift is not None:

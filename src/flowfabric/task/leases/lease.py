@@ -171,6 +171,7 @@ class Lease:
         paused_ms: the time by which pauses of the whole process extend it, because the lease had lapsed.
         is_rehearsal: whether the handler only repeats an attempt, and may begin no call.
         precedes_retry: whether that attempt has failed, and the rehearsal measures values for its retry.
+        is_waiting: whether this is a dry run of an execution that is in a wait, which may have no entry yet.
         result: the result and the lock's new state without codecs, if a final re-run compares them.
         alone: whether this execution is the only one running in the process.
         has_compensations: whether the execution may need a rollback.
@@ -197,7 +198,7 @@ class Lease:
     timer: asyncio.TimerHandle | None = None
     limit_at = timed_out_at = math.inf
     alone = is_cached = is_outlived = hides_values = has_lost_writes = watches_timeout = False
-    is_rehearsal = precedes_retry = was_cancelled = has_run_ended = False
+    is_rehearsal = is_waiting = precedes_retry = was_cancelled = has_run_ended = False
     result: tuple[object, object] = (None, None)
     pool_wait: PoolWait | None = None
     paused_ms = 0

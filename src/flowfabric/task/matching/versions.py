@@ -1,6 +1,6 @@
 """Detecting handler code that does not match its journal.
 
-There are four symptoms:
+There are five symptoms:
 
 - A new call would start before a recorded step is reached. This suggests a renamed, removed or moved step,
   and continuing could repeat its effect. Each branch is checked separately. Code inside a step is not
@@ -8,6 +8,7 @@ There are four symptoms:
 - A recorded result was returned to a call with different arguments, and the recorded arguments appear under
   another journal key.
 - A recorded call is given another item of a recorded set; see ``received_sets``.
+- The handler returns before a recorded step, or its own code raises before a recorded call.
 - A restart would discard a received signal that the code has not reached.
 """
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import time
 from bisect import bisect_right
 from collections import defaultdict, deque
@@ -32,12 +34,15 @@ from flowfabric.contracts.journal import FORMAT_6
 from flowfabric.core.journal import roles
 from flowfabric.core.journal.contract import Rule
 from flowfabric.core.journal.roles import Role, role_of
+from flowfabric.handlers.exceptions import Fatal, Retry
 from flowfabric.reruns.awaits import State
 from flowfabric.reruns.branches import Member
 from flowfabric.task.journal.entries import attachment_key, label_of
+from flowfabric.task.journal.failures import leaves
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.step_values import step_value
 from flowfabric.task.matching.received_sets import ReceivedSets, searched_calls
+from flowfabric.task.stored_errors.exceptions import summary
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -81,7 +86,7 @@ class JournalGuard:
             attempt, such as ``task.resumed``.
     """
 
-    varies_in_attempt = False
+    varies_in_attempt = _has_gone_on = False
 
     def __init__(
         self, journal: Journal, entries: Sequence[JournalEntry], correction: Correction | None
@@ -166,6 +171,10 @@ class JournalGuard:
         """
         if role in roles.ADDABLE or self.may_skip():
             return
+        if (handled := sys.exception() or branch.exception) is not None:
+            # The run may be waiting in this very block.
+            self.require_progress(handled, may_be_at_wait=is_wait or journal_key in self._begun)
+        self._has_gone_on |= not branch.path
         holds_misfits = self._journal.holds_misfits
         if holds_misfits and role is not Role.SUBMISSION and _is_in_winner(branch, is_wait=is_wait):
             new = self._shown(journal_key)
@@ -250,6 +259,84 @@ class JournalGuard:
                 ),
                 f"the other compensations run, {needed} does not, and the run ends as rollback_failed",
             )
+
+    def require_steps(self) -> None:
+        """Hold a strict handler back if it has returned before a recorded step of its main branch.
+
+        A task that the main branch has not started counts as a part of that branch.
+        """
+        journal, gate = self._journal, self._journal.root.gate
+        if not journal.holds_slips or self.may_skip():
+            return
+        assert gate is not None
+        unbegun = [path for path in self._unbegun if not (_parent_of(path) or gate.code.has_line(path))]
+        # A corrected input may need fewer steps.
+        earlier = {
+            journal_key
+            for entry in self._entries
+            if entry.input_revision != journal.claim.input_revision
+            for _, journal_key in _with_groups((entry.name, entry.ordinal), _path_of(entry) or "")
+        }
+        for path in ("", *unbegun):
+            for journal_key, role in self._recorded.get(path, ()):
+                is_optional = role in roles.ADDABLE or label_of(journal_key) in gate.order.optional
+                if not (is_optional or journal_key in earlier or self._is_key_reached(journal_key)):
+                    skipped = self._shown(journal_key)
+                    self._leased.lease.hold_back(
+                        Rule.DETERMINISM.cited(
+                            f"the handler has returned, but {skipped} was recorded and was not asked for",
+                            "Move the condition that returns into a step, or remove it. If the step was "
+                            "removed, raise version= and keep the old path under `if task.version`",
+                        ),
+                        if_waived=f"the run completes, and the effect of {skipped} stays",
+                    )
+
+    def require_progress(self, error: BaseException, *, may_be_at_wait: bool = False) -> None:
+        """Hold a strict handler back if its own code has raised before a call that an earlier run made."""
+        journal, lease = self._journal, self._leased.lease
+        if not journal.holds_slips or lease.claim.rollback or lease.is_interrupted or lease.is_rehearsal:
+            return
+        is_intended = any(isinstance(leaf, (Fatal, Retry)) for leaf in leaves(error))
+        if is_intended or not isinstance(error, Exception) or journal.origin_of(error)[0] or self.may_skip():
+            return
+        if (ahead := self._call_ahead()) is not None:
+            place = self._shown((ahead.name, ahead.ordinal % WAIT_ORDINAL_STRIDE))
+        elif lease.is_waiting and not may_be_at_wait:
+            place = "the wait that the run is in"
+        else:
+            return
+        log.info("%s has raised before %s", lease.claim.execution_id, place, exc_info=error)
+        raised = type(error).__name__ if lease.hides_values else summary(error)
+        lease.hold_back(
+            Rule.NAMES.cited(
+                f"the handler has raised before {place}, which an earlier run has reached: {raised}",
+                "Let the code accept the recorded results, or keep the old path under `if task.version`. "
+                "To end the run on purpose, raise Fatal",
+            ),
+            if_waived="the exception takes its course",
+        )
+
+    def _call_ahead(self) -> JournalEntry | None:
+        """Return the last recorded call of a branch, if this run has yet to reach it or a later call."""
+        if self._has_gone_on:
+            return None  # A deployment may have removed the last sleep or wait.
+        claim = self._journal.claim
+        main = self._last_calls.get(("", False), [])
+        ahead = [*main]
+        # A retry may repeat the exception of one branch before the others are as far as they were.
+        if not (claim.retry_count or claim.replay_count):
+            for (path, with_nested), calls in self._last_calls.items():
+                if path and not with_nested and not self._is_in_ended_call(path):
+                    ahead += [call for call in calls if not any(precedes(call, last) for last in main)]
+        return next((call for call in ahead if not self._is_reached(call)), None)
+
+    def _is_in_ended_call(self, path: str) -> bool:
+        """Return whether a branch is in a race or a map that has ended, which a re-run need not enter."""
+        recorded = self._journal.recorded
+        return any(
+            outer in recorded or attachment_key(outer, Role.FAILURE, 0) in recorded
+            for outer, _ in roles.enclosing_calls(path)
+        )
 
     def require_signals(self, restart: JournalKey) -> None:
         """Hold a restart back, in any app, if it would discard a signal that the code has not reached."""
@@ -409,6 +496,9 @@ class JournalGuard:
 
     def _is_reached(self, call: JournalEntry) -> bool:
         return call.ordinal % WAIT_ORDINAL_STRIDE < self._ordinals.get(call.name, 0)
+
+    def _is_key_reached(self, journal_key: JournalKey) -> bool:
+        return journal_key[1] < self._ordinals.get(journal_key[0], 0)
 
     def _is_in_detour(self, entry: JournalEntry) -> bool:
         starts, ends = self._detour_bounds

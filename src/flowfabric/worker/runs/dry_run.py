@@ -93,11 +93,13 @@ async def dry_run(
     carried: CarriedVariables | None = None,
     source_digest: str = "",
     strict: bool = False,
+    is_waiting: bool = False,
 ) -> Finding | None:
     """Check whether these handlers can continue an execution. Return the problem, or None if they can.
 
     ``handlers`` must include a handler for the execution's kind. Code that does not fit the journal is a
     problem in any app, and drift is one if ``strict`` is true and the same source has recorded the call.
+    ``is_waiting`` says that the execution is suspended, so that its handler must reach a wait.
 
     Raises:
         ExecutionNotFound: there is no such execution.
@@ -115,7 +117,7 @@ async def dry_run(
         )
     if finding := input_misfit(handler, claim, journal):
         return finding
-    if claim.rollback or not (claim.version and journal.entries and handler.takes_task):
+    if claim.rollback or not (claim.version and (journal.entries or is_waiting) and handler.takes_task):
         # There is nothing to compare with the handler's code, and calling a handler that has no steps would
         # really do its work.
         return None
@@ -123,6 +125,7 @@ async def dry_run(
         return Finding(MASKED.format("journal"), held_back=False)
 
     read_only, lease = ReadOnlyEngine(engine, journal), ExpiredLease(claim, time.monotonic())
+    lease.is_waiting = is_waiting
     async with dry_running(
         read_only,
         lease,

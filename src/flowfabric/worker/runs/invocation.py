@@ -9,7 +9,7 @@ import logging
 import zlib
 from contextlib import asynccontextmanager, nullcontext
 from traceback import clear_frames
-from types import MappingProxyType
+from types import CoroutineType, MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ref
 
@@ -42,6 +42,7 @@ from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.task.matching.cancellation_clauses import skipped_clause
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
+from flowfabric.worker.runs.ending_checks import check_error, check_return
 from flowfabric.worker.runs.failures import (
     FINAL,
     category_of,
@@ -237,6 +238,8 @@ class Invocation:
                 value = await self._invoke(arguments, named)
             if runtime.next_round is not None and value is not runtime.next_round:
                 raise Fatal(NOT_RETURNED)  # noqa: TRY301 - it ends the run as the handler's own error would
+            if run.dropped or type(value) is CoroutineType or runtime.has("journal"):
+                check_return(runtime, value)
             if observer is not None:
                 await observer.end(value, None)
         except BaseException as error:
@@ -244,6 +247,7 @@ class Invocation:
                 await observer.end(None, error)
             self._warn_of_skipped_clause(run, error)
             try:
+                check_error(runtime, error)
                 await self._end_steps(runtime, error)
             finally:
                 if runtime.has("journal"):

@@ -1,0 +1,63 @@
+"""Noticing a coroutine that a handler drops outside its steps without having awaited it.
+
+Python calls ``warnings._warn_unawaited_coroutine`` at that moment, so an awaited call costs nothing.
+"""
+
+from __future__ import annotations
+
+import gc
+import threading
+import warnings
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.reruns.branches import active_branch
+from flowfabric.reruns.calls import current_call
+
+if TYPE_CHECKING:
+    from types import CoroutineType
+
+HOOK: Final = "_warn_unawaited_coroutine"
+
+_warn: Final = getattr(warnings, HOOK, lambda _: None)
+_collecting: Final[set[int]] = set()
+"""The threads in which the garbage collector is running, which frees the coroutines of any run."""
+
+
+def watch_collector() -> None:
+    """Keep track of the garbage collector from now on."""
+    if _note_collection not in gc.callbacks:
+        gc.callbacks.append(_note_collection)
+
+
+def _note_collection(phase: str, _: object) -> None:
+    if phase == "start":
+        _collecting.add(threading.get_ident())
+    else:
+        _collecting.clear()
+
+
+def note_dropped(coroutine: CoroutineType[Any, Any, Any]) -> None:
+    """Store the first such coroutine in ``BranchingRun.dropped``, and let Python show its warning."""
+    branch = None if threading.get_ident() in _collecting else active_branch.get()
+    if branch is not None:
+        run = branch.run
+        if run.abandoned and id(coroutine) in run.abandoned:
+            run.abandoned.remove(id(coroutine))  # The next coroutine may get its id.
+        elif not (run.dropped or branch.is_in_step or branch.is_shared or current_call.get() is not None):
+            run.dropped = name_of(coroutine)
+    if coroutine.cr_code is not probe.__code__:
+        _warn(coroutine)
+
+
+def name_of(coroutine: CoroutineType[Any, Any, Any]) -> str:
+    """Return the name of a coroutine's call, as the handler has written it."""
+    frame, name = coroutine.cr_frame, coroutine.__qualname__
+    if frame is None or not str(frame.f_globals.get("__name__")).startswith("flowfabric."):
+        return f"{name}()"
+    if journal_key := frame.f_locals.get("journal_key"):
+        return repr(journal_key[0])
+    return f"{name.replace('Task.', 'task.')}()"
+
+
+async def probe() -> None:
+    """Do nothing. The start-up check drops this coroutine, without a warning."""

@@ -1,0 +1,97 @@
+"""Steps that change their plain arguments. A re-run skips the step, and so lacks the change.
+
+Such a step's entry has the digests of its arguments as the step has left them. If the step has also returned
+the changed argument, a re-run repeats the change. Otherwise a strict handler is held back.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from flowfabric.contracts.journal import CHANGED_ARGUMENTS_MAX
+from flowfabric.core.journal.contract import Rule
+from flowfabric.reruns.branches import is_inside_step
+from flowfabric.task.journal.slips import Slip, require_no_slip
+from flowfabric.task.matching.fingerprints import fingerprinted_values, step_digest
+from flowfabric.task.matching.user_values import record_fields
+from flowfabric.util.user_warnings import warn
+from flowfabric.util.warning_codes import Code
+
+if TYPE_CHECKING:
+    from flowfabric.contracts.journal import JournalEntry
+    from flowfabric.core.journal.roles import JournalKey
+    from flowfabric.task.runtime import Runtime
+
+log = logging.getLogger("flowfabric.worker")
+
+_REMEDY: Final = "Let the step return the new value, or change a copy that it makes itself"
+
+
+def note_change(
+    runtime: Runtime, journal_key: JournalKey, function: partial[Any], result: Any
+) -> tuple[int, ...]:
+    """Warn of a step that has changed its arguments, and return the digests for its entry."""
+    if str(getattr(function.func, "__module__", "")).startswith("flowfabric."):
+        return ()  # An integration's step keeps its own state in its closure.
+    if result is None or not any(result is one for one in _arguments(function)):
+        code = getattr(function.func, "__code__", None)
+        warn(
+            log,
+            Code.ARGUMENT_CHANGED,
+            f"the step {runtime.journal.shown(journal_key)} has changed its arguments. A re-run lacks that "
+            "change, and is held back if the handler is strict",
+            Rule.DETERMINISM.advice(_REMEDY),
+            place=journal_key[0].rpartition(" > ")[2] if code is None else repr(code),
+        )
+    return _digests(runtime, function)
+
+
+def repeat_change(runtime: Runtime, entry: JournalEntry, function: partial[Any], returns: Any) -> None:
+    """Repeat a recorded step's change of the argument that it has returned, and note any other as a slip."""
+    journal, recorded = runtime.journal, entry.changed_arguments
+    if journal.claim.has_earlier_rules or (digests := _digests(runtime, function)) == recorded:
+        return
+    result = journal.value_of(entry, returns)
+    [returned] = _digests(runtime, partial(id, result))
+    for argument, now, then in zip(_arguments(function), digests, recorded, strict=False):
+        if now != then == returned and type(argument) is type(result):
+            with suppress(Exception):  # A field may be frozen.
+                _overwrite(argument, result)
+            break
+    if journal.holds_slips and journal.slip is None and _digests(runtime, function) != recorded:
+        step = journal.shown((entry.name, entry.ordinal))
+        journal.slip = Slip(
+            Rule.DETERMINISM.cited(
+                f"{step} has changed its arguments, and this re-run lacks that change, which new code cannot "
+                "restore. If the rest of the run does not need it, `waive` the run",
+                _REMEDY,
+            ),
+            f"the run continues with the arguments as they were before {step}",
+        )
+        if is_inside_step() and not runtime.leased.lease.is_rehearsal:
+            require_no_slip(journal)  # The outer step would record a result that lacks the change.
+
+
+def _arguments(function: partial[Any]) -> tuple[Any, ...]:
+    return (*function.args, *function.keywords.values())
+
+
+def _digests(runtime: Runtime, function: partial[Any]) -> tuple[int, ...]:
+    values = fingerprinted_values(function, runtime.outside_ids)[:CHANGED_ARGUMENTS_MAX]
+    # A closure may be left without any plain value, and an entry without digests would show no change.
+    return tuple(runtime.leased.stored_fingerprint(step_digest("", [one])) for one in values) or (0,)
+
+
+def _overwrite(argument: Any, changed: Any) -> None:
+    if isinstance(argument, list):
+        argument[:] = changed
+    elif isinstance(argument, (dict, set)):
+        argument.clear()
+        argument.update(changed)
+    else:
+        for name, value in (record_fields(changed) or {}).items():
+            if getattr(argument, name) != value:
+                setattr(argument, name, value)
