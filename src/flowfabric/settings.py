@@ -453,7 +453,7 @@ STRICT: Final = Setting(
     name="strict",
     variable="FF_STRICT",
     read=switch,
-    default=False,
+    default_shown="on",
     summary="hold a run back if its handler breaks the contract, unless the app or the handler sets `strict`",
 )
 

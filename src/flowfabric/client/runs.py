@@ -439,7 +439,7 @@ class Run(Generic[T]):
         return (await send(self._sender, ("run.run_now", command.execution_id), command)).changed
 
     async def waive(self, reason: str = "") -> None:
-        """Let a run that only strictness holds back continue at once, as in an ordinary app.
+        """Let a run that only strictness holds back continue at once, as with ``strict=False``.
 
         ``flowfabric explain`` says what will then happen. The waiver lasts as long as the run's journal.
 
@@ -447,7 +447,7 @@ class Run(Generic[T]):
             reason: the reason to record in the operator log.
 
         Raises:
-            ExecutionNotEligible: the run is not held back, or an ordinary app would hold it back too.
+            ExecutionNotEligible: the run is not held back, or would be with ``strict=False`` too.
         """
         waiver = WaiveExecutionArgs(execution_id=await self._id(), reason=reason)
         await send(self._sender, ("run.waive", waiver.execution_id), waiver)

@@ -356,7 +356,7 @@ class ClaimedWork(Value):
     trusts_journal: bool = False
     """Whether a replay or a fork has accepted that the present input may change compensations."""
     is_strictness_waived: bool = False
-    """Whether an operator has let the execution continue as in an ordinary app."""
+    """Whether an operator has let the execution continue as with ``strict=False``."""
     journal_lock: str | None = None
     """The lock on whose state the journal relies, while the lock for a new input is not yet computed."""
     suits_any_empty_lock: bool = False

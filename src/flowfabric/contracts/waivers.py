@@ -1,4 +1,4 @@
-"""Waivers: letting an execution that only strictness holds back continue as in an ordinary app."""
+"""Waivers: letting an execution that only strictness holds back continue as with ``strict=False``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class ExecutionWaived(Outcome, tag="Waived"):
 
 
 class WaiveExecutionArgs(Command[ExecutionWaived]):
-    """Let a run that only strictness holds back continue at once, as in an ordinary app.
+    """Let a run that only strictness holds back continue at once, as with ``strict=False``.
 
     The waiver lasts as long as the run's journal.
     """

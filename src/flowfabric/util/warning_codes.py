@@ -29,7 +29,7 @@ class Code(Enum):
     RACE_HIDES_FAILURE = "A race waits for a signal without a timeout, and its other branches have failed."
     ITEM_REPEATED = "A retry has run a further item of the failed step again, because its values differ."
     OPTIONS_IGNORED = "A child, a wait or a group ignores the options of `with_options`."
-    STEP_SKIPPED = "A new call runs although the code has not reached a recorded step."
+    STEP_SKIPPED = "Without strictness, a new call runs although the code has not reached a recorded step."
     STEPS_UNREACHED = "A run completes without having reached some recorded steps."
     STEP_OVERRAN = "A step could not be stopped at its time limit."
     STEP_BLOCKS_LOOP = "A plain function that is a step of an async handler has held up the event loop."
@@ -51,7 +51,7 @@ class Code(Enum):
     CANCELLED_STEP_KEPT = "A run completes, so a step with `undo=` whose caller was cancelled is not undone."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
-    COMPENSATION_IN_DOUBT = "A compensation follows a task group that was cut short."
+    COMPENSATION_IN_DOUBT = "Without strictness, a compensation runs after a task group that was cut short."
     COMPENSATION_UNCHECKED = "A new compensation follows a step that ran before the input was corrected."
     STOP_TOO_SLOW = "A cancelled handler has taken longer than its lease to stop."
 

@@ -170,7 +170,7 @@ class Worker:
         sweeps_blobs: whether to remove the unreferenced blobs of the engine's ``Offload`` codec once a day.
         store_logs: whether handlers' log records are stored. By default they are, unless a codec encrypts.
         log_policy: the rules for stored log records, if the app has its own.
-        strict: whether a run is held back if its handler breaks the contract.
+        strict: whether a run is held back if its handler breaks the contract. Defaults to True.
         follows_lanes: whether to serve the lane of a handler that an interactive session defines, too.
         services: what the app's integrations run beside this worker.
 
@@ -195,7 +195,7 @@ class Worker:
         sweeps_blobs: bool = False,
         store_logs: bool | None = None,
         log_policy: LogPolicy | None = None,
-        strict: bool = False,
+        strict: bool | None = None,
         follows_lanes: bool = False,
         services: Sequence[WorkerService] = (),
     ) -> None:

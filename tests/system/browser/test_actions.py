@@ -171,7 +171,7 @@ async def test_the_overview_leads_to_held_back_runs_and_their_waiver(open_page, 
     await link(page, "Waive").click()
     await expect(page.locator(".sheet")).to_contain_text("Then: 'pay' runs again.")
     await confirm(page, "Waive")
-    await expect(page.locator("#flash")).to_contain_text("continues as in an ordinary app")
+    await expect(page.locator("#flash")).to_contain_text("continues as with strict=False")
 
     await link(page, "Overview").click()
     await link(page, "2 runs held back").click()

@@ -236,7 +236,7 @@ async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simul
         await sim.settle()
         items.reverse()
         await sim.advance(61)
-        with pytest.raises(errors.ExecutionNotEligible, match="ordinary app would hold the run back too"):
+        with pytest.raises(errors.ExecutionNotEligible, match="would be held back with strict=False too"):
             await run.waive()
 
 

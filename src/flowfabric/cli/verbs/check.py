@@ -1,6 +1,6 @@
 """The ``check`` subcommand, which finds unfinished executions whose journals do not match an app's code.
 
-A worker with that code would hold them back or, in an ordinary app without versions, repeat their steps.
+A worker with that code would hold them back or, without strictness and versions, repeat their steps.
 """
 
 from __future__ import annotations

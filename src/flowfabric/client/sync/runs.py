@@ -52,7 +52,7 @@ class Run(Twin[AsyncRun[T]]):
     run_now = journalled(AsyncRun.run_now)
     """End the delay before the run's start or its next try, and return whether there was one."""
     waive = journalled(AsyncRun.waive)
-    """Let a run that only strictness holds back continue at once, as in an ordinary app."""
+    """Let a run that only strictness holds back continue at once, as with ``strict=False``."""
     delete = journalled(AsyncRun.delete)
     """Delete the run and its attached descendants for good, and free its idempotency key."""
     signal = journalled(AsyncRun.signal)

@@ -48,7 +48,7 @@ def _held_back(execution: Execution, cause: str) -> Reason:
         advice = "Replay the run with a corrected input, or deploy code that fits."
     if execution.if_waived:
         advice += (
-            " Or let it continue as in an ordinary app, with `flowfabric waive`. "
+            " Or let it continue as with strict=False, with `flowfabric waive`. "
             f"Then{ending(execution.if_waived)}"
         )
         details["if_waived"] = execution.if_waived

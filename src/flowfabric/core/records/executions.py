@@ -539,7 +539,7 @@ class Execution(Record, rename=SHORT_NAMES):
     held_back_by: str = ""
     """The release of the worker code that most recently could not continue the execution."""
     is_strictness_waived: bool = False
-    """Whether an operator has let the current journal continue as in an ordinary app."""
+    """Whether an operator has let the current journal continue as with ``strict=False``."""
     has_unfit_input: bool = False
     """Whether the latest lease ended because the input does not fit the handler or the journal."""
     has_unchecked_input: bool = False

@@ -114,7 +114,7 @@ async def replay_run(request: ApiRequest) -> Response:
     returns=RunAnswer,
 )
 async def waive_run(request: ApiRequest) -> Response:
-    """Let a run that only strictness holds back continue as in an ordinary app."""
+    """Let a run that only strictness holds back continue as with ``strict=False``."""
     execution_id, options = request.path_id("execution_id"), await request.document(WaiveOptions)
     await request.execute(WaiveExecutionArgs(execution_id=execution_id, reason=options.reason or ""))
     return await _run_response(request, execution_id)

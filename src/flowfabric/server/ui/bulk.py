@@ -53,7 +53,7 @@ async def cancel_all(request: PageRequest) -> Dialog:
 @action("waive", "waive_execution", query=(*FILTERS, "as_of"))
 async def waive_all(request: PageRequest) -> Dialog:
     """Waive strictness for the executions that match the filter in the query string."""
-    text = "Runs that only strictness holds back continue as in an ordinary app from now on."
+    text = "Runs that only strictness holds back continue as with strict=False from now on."
     return await _bulk_dialog(request, BulkAct.WAIVE, f"{text} Other runs are skipped.")
 
 

@@ -182,7 +182,7 @@ async def cancel(request: PageRequest) -> Dialog:
 @action("executions/{execution_id}/waive", "waive_execution")
 async def waive(request: PageRequest) -> Dialog:
     run = await request.read(ReadRunArgs(execution_id=request.execution_id))
-    flash = FlashMessage(f"{run.execution_kind} continues as in an ordinary app.")
+    flash = FlashMessage(f"{run.execution_kind} continues as with strict=False.")
     act = request.act(WaiveExecutionArgs(execution_id=run.execution_id), flash)
     check = WaiveExecutionArgs(execution_id=run.execution_id, dry_run=True)
     try:
@@ -190,5 +190,5 @@ async def waive(request: PageRequest) -> Dialog:
         preview = await request.engine.execute(check, namespace=request.namespace)
     except errors.ExecutionNotEligible as refusal:
         return Dialog(title="Nothing to waive", text=refusal.message, button="", act=act)
-    text = f"The run continues as in an ordinary app from now on. Then: {preview.if_waived}."
+    text = f"The run continues as with strict=False from now on. Then: {preview.if_waived}."
     return Dialog(title=f"Waive strictness for {run.execution_kind}?", text=text, button="Waive", act=act)

@@ -221,7 +221,7 @@ def _undo_key(runtime: Runtime, journal_key: JournalKey) -> JournalKey:
 
 
 def _refusal_in_doubt(runtime: Runtime, name: str) -> Exception | None:
-    """Return a strict app's error for a compensation that follows a cut task group, or else log a warning."""
+    """Return a strict run's error for a compensation that follows a cut task group, or else log a warning."""
     journal, rollback = runtime.journal, runtime.claim.rollback
     if rollback is None or rollback.is_trusted:
         return None

@@ -157,7 +157,7 @@ class Lease:
             once a worker has claimed the rollback.
         has_run_ended: whether the execution is known to be cancelled or expired, or to await its rollback.
         hold_back_reason: the text for operators, in the phase ``HELD_BACK``.
-        if_waived: what an ordinary app would do instead, if only strictness holds the execution back.
+        if_waived: what ``strict=False`` would do instead, if only strictness holds the execution back.
         interrupted_at: the value of ``next_tick`` when the handler was first stopped or lost its lease, or 0.
         task: the asyncio task that a stop cancels, while the handler runs.
         cancellations: how often the lease has cancelled that task: 0 or 1.

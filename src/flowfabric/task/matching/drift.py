@@ -4,8 +4,8 @@ An entry stores a digest of its *basis*: the code, the input and the lock's stat
 were computed. Arguments are compared only on the same basis, so a deployment may change a prompt.
 The exception is a call for which the run is already held back; see ``drift_holds``.
 
-Drift is reported before the run's next new call, or else at its end. A strict app holds the run back only
-then, so that any evidence which would stop an ordinary app too comes first.
+Drift is reported before the run's next new call, or else at its end. A strict run is held back only
+then, so that any evidence which cannot be waived comes first.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Drift:
 
     @property
     def reason(self) -> str:
-        """The reason for which a strict app holds the run back."""
+        """The reason for which a strict run is held back."""
         return (
             f"drift: {drift_message(self._first, len(self.calls))}. A repair outside the handler's own "
             f"function also needs a new `version`, or a waiver. {self._causes}"

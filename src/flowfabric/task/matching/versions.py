@@ -219,7 +219,7 @@ class JournalGuard:
             log,
             Code.STEP_SKIPPED,
             f"{self._leased.lease.claim.execution_id}: {reason}",
-            "The new call runs anyway; in a strict app, or if the handler had version= set, the run would "
+            "The new call runs anyway; with strict=True, or if the handler had version= set, the run would "
             "be held back",
         )
 

@@ -132,8 +132,8 @@ def simulate(
         concurrency: the maximum number of handlers that run at the same time.
         url: where to create the store. The simulation uses a new file, schema or key prefix there, and
             removes it afterwards.
-        strict: whether to judge the app as a strict one, and to re-run each handler once at its end. Waiting
-            for a run that has broken the contract then raises ``Stuck``.
+        strict: whether to re-run each handler once at its end, and to override an app's ``strict=False``.
+            Waiting for a run that has broken the contract then raises ``Stuck``.
         options: other ``WorkerOptions``. Lanes and capabilities default to those that the handlers declare.
             ``journal_cache_mb`` defaults to 0, so that every wait re-runs the handler.
 

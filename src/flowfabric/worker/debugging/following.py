@@ -92,7 +92,7 @@ class App(Protocol):
 
     _carried: CarriedVariables
     _engines: Engines
-    _strict: bool
+    _strict: bool | None
 
 
 @dataclass

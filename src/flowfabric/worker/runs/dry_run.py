@@ -92,13 +92,13 @@ async def dry_run(
     dependencies: Sequence[Dependency] = (),
     carried: CarriedVariables | None = None,
     source_digest: str = "",
-    strict: bool = False,
+    strict: bool | None = None,
     is_waiting: bool = False,
 ) -> Finding | None:
     """Check whether these handlers can continue an execution. Return the problem, or None if they can.
 
     ``handlers`` must include a handler for the execution's kind. Code that does not fit the journal is a
-    problem in any app, and drift is one if ``strict`` is true and the same source has recorded the call.
+    problem in any app, and drift is one if the run is strict and the same source has recorded the call.
     ``is_waiting`` says that the execution is suspended, so that its handler must reach a wait.
 
     Raises:
@@ -186,7 +186,7 @@ async def dry_running(
     dependencies: Sequence[Dependency],
     carried: CarriedVariables | None,
     source_digest: str,
-    strict: bool,
+    strict: bool | None,
 ) -> AsyncIterator[asyncio.Task[object]]:
     """Start a handler and yield its asyncio task. At the end of the block, it loses its lease."""
     runner = Runner(

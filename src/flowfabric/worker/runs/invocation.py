@@ -84,7 +84,7 @@ class WorkerContext(NamedTuple):
     store_logs: bool | None
     log_policy: LogPolicy
     source_digest: str
-    is_strict: bool
+    strict: bool | None
     holds_misfits: bool
     reruns_at_end: bool = False
     broken_hooks: tuple[str, ...] = ()
@@ -268,6 +268,7 @@ class Invocation:
         run.salt = zlib.crc32(claim.execution_id.encode()) & 0xFFF
         run.has_old_names = claim.journal_format < FORMAT_3
         run.has_old_order = claim.journal_format < FORMAT_4
+        strict = worker.strict if handler.strict is None else handler.strict
         task = Task(
             self.leased,
             claim,
@@ -278,7 +279,7 @@ class Invocation:
                 handler.version,
                 worker.broken_hooks,
                 worker.tracing,
-                worker.is_strict if handler.strict is None else handler.strict,
+                not claim.has_earlier_rules if strict is None else strict,
                 worker.holds_misfits,
                 worker.source_digest,
                 handler,

@@ -109,7 +109,7 @@ class Runner:
         store_logs: bool | None = None,
         log_policy: LogPolicy | None = None,
         source_digest: str = "",
-        strict: bool = False,
+        strict: bool | None = None,
         holds_misfits: bool = False,
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -145,7 +145,7 @@ class Runner:
 
     def rerun_at_end(self) -> FinalReruns:
         """Make the app strict, and re-run each handler at its end; see ``final_rerun``."""
-        self._worker = self._worker._replace(is_strict=True, reruns_at_end=True)
+        self._worker = self._worker._replace(strict=True, reruns_at_end=True)
         self._final_reruns = FinalReruns(self._handlers, self._outage)
         return self._final_reruns
 

@@ -24,7 +24,7 @@ def waive_execution(work: Work, args: WaiveExecutionArgs) -> ExecutionWaived:
 
     Raises:
         ExecutionNotFound: the execution does not exist.
-        ExecutionNotEligible: the execution is not held back, or an ordinary app would hold it back too.
+        ExecutionNotEligible: the execution is not held back, or would be with ``strict=False`` too.
     """
     execution = work.execution(args.execution_id)
     if not (if_waived := execution.if_waived):
@@ -49,7 +49,7 @@ def _refusal(execution: Execution) -> str:
     if is_terminal(execution):
         return "The run has ended, so there is nothing to waive."
     if execution.hold_back is not None:
-        return "An ordinary app would hold the run back too, so it cannot be waived. Fix the cause."
+        return "The run would be held back with strict=False too, so it cannot be waived. Fix the cause."
     if execution.is_strictness_waived:
         return "The run has been waived already."
     if execution.held_back_count and execution.phase is LifecyclePhase.ACTIVE:
