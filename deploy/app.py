@@ -2,7 +2,7 @@
 
 from flowfabric import FlowFabric
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 @ff.handler

@@ -24,7 +24,7 @@ async def scripted_model(messages, info):
             yield f"{word} "
 
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 agent = Agent(
     FunctionModel(stream_function=scripted_model),  # or the name of a real model
     name="support",

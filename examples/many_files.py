@@ -7,7 +7,7 @@ from pathlib import Path
 
 from flowfabric import Fatal, FlowFabric, Task
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 def list_files(folder: str) -> list[str]:

@@ -12,7 +12,7 @@ from flowfabric.testing import simulate
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 async def count_orders(day: date) -> int:

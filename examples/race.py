@@ -4,7 +4,7 @@ import asyncio
 
 from flowfabric import FlowFabric, Task
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 async def quote(provider: str, seconds: float) -> str:

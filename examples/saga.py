@@ -5,7 +5,7 @@ import logging
 
 from flowfabric import Fatal, FlowFabric, RunFailed, Task
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 async def book(service: str, city: str) -> str:

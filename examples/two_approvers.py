@@ -6,7 +6,7 @@ from datetime import timedelta
 from flowfabric import ApprovalRequest, FlowFabric, Task
 from flowfabric.errors import Unauthorized
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 async def mail(request: ApprovalRequest) -> None:

@@ -30,7 +30,7 @@ def choose_provider() -> OpenAIProvider:
 
 
 # Values above 256 KiB, such as a long history, become files.
-ff = FlowFabric(codec=Offload("chat-blobs"), strict=True)
+ff = FlowFabric(codec=Offload("chat-blobs"))
 agent = Agent(
     OpenAIChatModel(os.environ.get("CHAT_MODEL", "gpt-5"), provider=choose_provider()),
     name="support",

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from flowfabric import Fatal, FlowFabric
 
-ff = FlowFabric(strict=True)  # the store comes from the worker's settings
+ff = FlowFabric()  # the store comes from the worker's settings
 
 
 @ff.handler(retries=3)

@@ -25,7 +25,7 @@ PACE_S: Final = 0.04
 STUDY_S_MAX: Final = 1.2
 """The maximum simulated time for reading a document."""
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 class Document(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from flowfabric.integrations.flask import init_app
 from flowfabric.sync import FlowFabric
 
 db = SQLAlchemy()
-ff = FlowFabric(strict=True)  # stores its runs in flowfabric.db; set FF_URL for another store
+ff = FlowFabric()  # stores its runs in flowfabric.db; set FF_URL for another store
 views = Blueprint("shop", __name__, cli_group=None)
 
 

@@ -13,7 +13,6 @@ from flowfabric.codec import Encrypt, Offload
 log = logging.getLogger("pipeline")
 
 ff = FlowFabric(
-    strict=True,
     codec=[
         Encrypt({"first": bytes.fromhex(os.environ["PIPELINE_KEY"])}),
         Offload(os.environ["PIPELINE_BLOBS"]),

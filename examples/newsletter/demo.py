@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flowfabric import FlowFabric, Task
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 @ff.handler

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from flowfabric import FlowFabric, RunFailed, Task
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 @ff.handler

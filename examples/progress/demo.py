@@ -12,7 +12,7 @@ from fastapi.responses import FileResponse
 from flowfabric import FlowFabric, FlowFabricError, Run, Task
 from flowfabric.integrations.fastapi import error_response, event_stream, find_run, lifespan
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 app = FastAPI(lifespan=lifespan(ff, worker=True, drain_timeout_s=1))
 app.add_exception_handler(FlowFabricError, error_response)
 

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from flowfabric import FlowFabric, FlowFabricError, Task
 from flowfabric.integrations.fastapi import error_response, lifespan
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 app = FastAPI(lifespan=lifespan(ff), exception_handlers={FlowFabricError: error_response})
 
 

@@ -1,3 +1,3 @@
 from flowfabric.sync import FlowFabric
 
-ff = FlowFabric(strict=True)  # stores its runs in flowfabric.db; set FF_URL for another store
+ff = FlowFabric()  # stores its runs in flowfabric.db; set FF_URL for another store

@@ -5,7 +5,7 @@ from typing import Literal
 
 from flowfabric import Fatal, FlowFabric, Task
 
-ff = FlowFabric(strict=True)
+ff = FlowFabric()
 
 
 @dataclass

@@ -52,7 +52,7 @@ async def effects_of(rule, example, *, strict):
         await names["charge"](100)
         await task.sleep(60)
 
-    old, ff = FlowFabric(), FlowFabric()
+    old, ff = FlowFabric(strict=strict), FlowFabric(strict=strict)
     options = {(2, "right"): {"version": 2}, (4, "wrong"): {"retries": 3}}.get((rule, example), {})
     old.handler(name="job")(before_the_rename)
     ff.handler(name="job", limits={"tokens": 1_000}, **options)(names[example])
