@@ -101,3 +101,18 @@ async def test_a_framework_is_suspended_for_retry_after(ff, sim, provider, frame
 @pytest.mark.parametrize("framework", ["agents", "langgraph", "sync langgraph"])
 async def test_a_streaming_framework_is_suspended_for_retry_after(ff, sim, provider, framework):
     assert await waits_and_counts(ff, provider, framework, stream=True) == (3, {"tokens": 60})
+
+
+async def test_the_random_cache_key_of_the_agents_sdk_is_no_drift(ff, sim, provider, monkeypatch):
+    # The SDK sends this key only to OpenAI's own address.
+    monkeypatch.setattr(agents.OpenAIResponsesModel, "_supports_default_prompt_cache_key", lambda _: True)
+
+    @ff.handler
+    async def support(task: Task):
+        await run_agent(task, provider, stream=False)
+        await task.sleep(60)
+
+    run = await ff.submit(support)
+    await sim.advance(61)
+    assert await run.state() == "completed"
+    assert [request["prompt_cache_key"][:15] for request in provider.requests] == ["agents-sdk:run:"] * 2

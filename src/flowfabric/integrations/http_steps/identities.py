@@ -26,6 +26,8 @@ from flowfabric.util.redaction import is_secret_name
 
 _OPERATION: Final = re.compile(r"[/:]([a-z_]{1,20}(?:[A-Z][a-z]{2,10}){0,3})/?$")
 _BOUNDARY: Final = re.compile(r'boundary="?([^";]+)')
+_RANDOM_CACHE_KEY: Final = re.compile(rb'"agents-sdk:run:[0-9a-f]{32}"')
+"""The ``prompt_cache_key`` that the OpenAI Agents SDK draws for each of its runs."""
 _SELECTING_HEADERS: Final = ("accept", "accept-language", "range", "soapaction", "x-amz-target")
 """The headers that select the content of a response, as a query does."""
 _INCIDENTAL_HEADERS: Final = re.compile(
@@ -73,12 +75,11 @@ async def identity_of(request: Any) -> Identity:
     plain = [item for item in query if not is_credential_parameter(item[0])]
     headers = [request.headers.get(name) for name in _SELECTING_HEADERS]
     digest = hashlib.blake2b(ascii((plain, headers)).encode(), digest_size=8)
-    body, start, boundary = request.content, 0, boundary_of(request)
+    body, start, omitted = request.content, 0, _random_part_of(request)
     while start < len(body):
-        # The boundary of a multipart body is random, so it is left out.
-        end = found if boundary and (found := body.find(boundary, start)) >= 0 else len(body)
+        end = found if omitted and (found := body.find(omitted, start)) >= 0 else len(body)
         await in_slices(digest.update, memoryview(body)[start:end])
-        start = end + len(boundary)
+        start = end + len(omitted)
     content = digest.hexdigest()
     doubtful = [item for item in query if _may_be_data(item[0])]
     digest.update(ascii(doubtful).encode())
@@ -124,6 +125,14 @@ def is_account(trait: str) -> bool:
     """Return whether a request's trait is a header that names an account, such as ``Stripe-Account``."""
     place, _, name = trait.partition(" ")
     return place == "header" and not is_secret_name(name) and _ACCOUNT_NAME.search(name) is not None
+
+
+def _random_part_of(request: Any) -> bytes:
+    """Return the part of a body that a library draws at random, or no bytes. It must not count as drift."""
+    if boundary := boundary_of(request):
+        return boundary
+    cache_key = _RANDOM_CACHE_KEY.search(request.content)
+    return b"" if cache_key is None else cache_key[0]
 
 
 def _may_be_data(parameter: str) -> bool:
