@@ -65,6 +65,7 @@ The code that started that task may still be on its way to the recorded steps.
 """
 POLL_S: Final = 0.01
 UNREACHED_SHOWN: Final = 10
+_IF_CORRECTED: Final = "If the corrected input takes another path, cancel the run and replay it afresh. "
 
 
 class JournalGuard:
@@ -206,11 +207,12 @@ class JournalGuard:
         if (passed := self._skipped_step(journal_key, gate)) is None:
             return
         new, skipped = self._shown(journal_key), self._shown(passed)
+        corrected = _IF_CORRECTED if self._correction else ""
         reason = Rule.NAMES.cited(
             f"{new} would run, but {skipped} was recorded and was not asked for",
-            f"If {skipped} was renamed, its effect would repeat: restore the name. If a call was inserted, "
-            "moved or removed, raise version= and keep the old path under `if task.version`. If the code has "
-            "not changed, its path depends on a value that belongs in a step",
+            f"{corrected}If {skipped} was renamed, its effect would repeat: restore the name. If a call was "
+            "inserted, moved or removed, raise version= and keep the old path under `if task.version`. If "
+            "the code has not changed, its path depends on a value that belongs in a step",
         )
         if holds_misfits:
             self._hold_back(reason, f"{new} runs, even if {skipped} has done the same work", role)
