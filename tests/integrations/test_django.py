@@ -230,7 +230,7 @@ def test_the_option_ignore_warnings_silences_codes(ignored, count):
     assert len(sim.warnings) == count
 
 
-@pytest.mark.parametrize(("strict", "state"), [(True, "waiting"), (False, "completed")])
+@pytest.mark.parametrize(("strict", "state"), [(None, "waiting"), (False, "completed")])
 def test_the_option_strict_applies_to_the_apps_handlers(strict, state):
     app = FlowFabricBackend("other", {"OPTIONS": {"strict": strict}}).ff
 

@@ -1,6 +1,7 @@
 """``check``."""
 
 import asyncio
+import itertools
 import sys
 from types import SimpleNamespace
 
@@ -8,6 +9,7 @@ import pytest
 
 from flowfabric import FlowFabric, SyncTask, Task, step, sync
 from flowfabric.codec import Encrypt
+from tests.support.editions import earlier_workers
 
 
 def app_with(name, url):
@@ -128,13 +130,29 @@ def test_a_renamed_step_fails_the_check_without_a_version(check, inserted):
 
 
 @pytest.mark.slow
-def test_drift_fails_only_a_strict_check(check):
+def test_drift_fails_the_check_unless_strictness_is_off(check):
     def body(task):
         return task.step("charge", str, 101)
 
-    assert check(body) == (0, "")
-    for code, printed in (check(body, "--strict"), check(body, strict=True)):
+    assert check(body, strict=False) == (0, "")
+    for code, printed in (check(body), check(body, "--strict", strict=False)):
         assert (code, "drift: unchanged code gives 'charge'" in printed) == (1, True)
+
+
+@pytest.mark.slow
+def test_drift_in_a_run_with_earlier_rules_fails_only_a_check_with_the_flag(shell, monkeypatch):
+    app, amounts = FlowFabric(shell.url), itertools.count()
+
+    @app.handler
+    async def order(task: Task) -> None:
+        await task.step("charge", str, next(amounts))
+        await task.sleep(3_600)
+
+    with earlier_workers():
+        asyncio.run(begin(app))
+    monkeypatch.setitem(sys.modules, "release", SimpleNamespace(ff=app))
+    assert shell.run("check", "release:ff") == (0, "")
+    assert shell.run("check", "release:ff", "--strict")[0] == 1
 
 
 @pytest.mark.slow

@@ -170,7 +170,7 @@ async def test_the_records_of_a_failed_attempt_lead_no_rollback_past_a_note(is_d
 @pytest.mark.central
 @pytest.mark.parametrize("codec", [None, Encrypt({"key": b"1" * 32})])
 async def test_unchanged_code_does_not_get_past_a_note_that_was_refused(codec):
-    ff, done = FlowFabric("memory://", codec=codec), []
+    ff, done = FlowFabric("memory://", codec=codec, strict=False), []
 
     @ff.handler
     async def save(task: Task):
@@ -648,7 +648,7 @@ async def test_records_that_no_rerun_reaches_lead_no_rollback_past_a_note(histor
     def orders(is_new):
         ff = FlowFabric("memory://")
 
-        @ff.handler(retries=1, backoff=1)
+        @ff.handler(retries=1, backoff=1, strict=history != "corrected input")
         async def order(task: Task, is_reviewed: bool):
             if is_reviewed:
                 await task.step("review", int)

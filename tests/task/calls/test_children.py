@@ -342,9 +342,14 @@ async def test_an_invalid_call_submits_no_child(sim, body, words):
     assert await children_of(run) == ()
 
 
-async def test_items_that_change_between_runs_are_noticed(sim):
+@ff.handler(strict=False)
+async def growing(task: Task):
+    await task.map(square, range(1 + len(done)))
+
+
+async def test_items_that_change_between_runs_are_noticed_even_without_strictness(sim):
     with pytest.raises(RunFailed, match="had 1 items before, and has 2 now"):
-        await (await start(lambda task: task.map(square, range(1 + len(done))))).result()
+        await (await ff.submit(growing)).result()
 
 
 @ff.handler

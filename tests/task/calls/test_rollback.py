@@ -370,7 +370,7 @@ async def test_a_budget_that_is_used_up_does_not_keep_a_rollback_from_running(ff
 
 
 async def test_a_compensation_that_the_code_does_not_register_any_more_is_reported(ff, agency, waiting):
-    changed = FlowFabric()
+    changed = FlowFabric(strict=False)
 
     @changed.handler(name="waiting")
     async def shorter(task: Task):

@@ -28,9 +28,9 @@ async def test_a_renamed_compensation_holds_a_versioned_rollback_back(sim, did):
     assert (did, await run.state()) == (["refund"], PublicState.CANCELLED)
 
 
-async def test_without_a_version_it_fails_the_rollback_and_runs_once_after_a_replay(sim, did):
+async def test_without_strictness_it_fails_the_rollback_and_runs_once_after_a_replay(sim, did):
     run = await begin(sim, first := release(did, "unlock", "refund"))
-    await sim.deploy(release(did, "unlock", "pay back"))
+    await sim.deploy(release(did, "unlock", "pay back", strict=False))
     await run.cancel()
     view = await run.wait()
     assert (did, view.failure_category) == (["unlock"], "rollback_failed")
@@ -49,7 +49,7 @@ async def test_a_compensation_that_has_run_is_not_run_again_under_a_new_name(sim
             await task.on_rollback(name, did.append, name)
             await task.sleep(1_000 * HOUR)
 
-        return app_of(order, version=version)
+        return app_of(order, version=version, strict=False)
 
     run = await begin(sim, with_pause("refund"))
     await run.cancel()

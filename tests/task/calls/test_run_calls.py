@@ -773,7 +773,7 @@ async def test_results_that_would_reach_other_inputs_hold_the_handler_back(ff, s
         await task.wait_for_signal("go")
 
     items = [1, 2]
-    run = await start(ff, body, version=None)
+    run = await start(ff, body, version=None, strict=False)
     await sim.advance(4 * HOUR)
     items.reverse()
     await run.signal("go")

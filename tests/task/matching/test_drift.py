@@ -1,10 +1,13 @@
 """Drift is reported once in every app, and holds a strict app's run back. Correct handlers have none."""
 
+from contextlib import AsyncExitStack
+
 import pytest
 
 from flowfabric import Fatal, FlowFabric, SyncTask, Task, errors
 from flowfabric.codec import Encrypt
 from flowfabric.observability.metrics import Metrics
+from tests.support.editions import earlier_workers
 from tests.support.simulations import everywhere
 from tests.task.matching.drifting import (
     CALLS,
@@ -50,7 +53,7 @@ async def test_each_call_is_reported_once_as_an_event_a_metric_and_in_the_explan
         for _ in range(101):
             await stamp(task)
 
-    ff = app_with(body, metrics=metrics)
+    ff = app_with(body, strict=False, metrics=metrics)
     async with simulating(ff) as sim:
         run = await ff.submit("job")
         await run.result()
@@ -148,7 +151,9 @@ async def test_a_corrected_input_may_change_arguments(simulating):
 @pytest.mark.slow
 @pytest.mark.parametrize("value", [clock, int], ids=["clock", "constant"])
 async def test_encrypted_calls_are_compared_too(simulating, value):
-    ff = app_with(lambda task: task.step("stamp", use, value()), codec=Encrypt({"k": bytes(range(32))}))
+    ff = app_with(
+        lambda task: task.step("stamp", use, value()), codec=Encrypt({"k": bytes(range(32))}), strict=False
+    )
     async with simulating(ff) as sim:
         run = await ff.submit("job")
         await run.result()
@@ -159,7 +164,8 @@ async def test_encrypted_calls_are_compared_too(simulating, value):
 @pytest.mark.parametrize(
     ("setting", "app", "handler", "state"),
     [
-        ("on", None, None, "waiting"),
+        ("", None, None, "waiting"),
+        ("off", None, None, "completed"),
         ("on", False, None, "completed"),
         ("off", True, None, "waiting"),
         ("on", True, False, "completed"),
@@ -177,6 +183,45 @@ async def test_a_handler_overrides_its_app_and_an_app_the_setting(
         assert await run.state() == state
 
 
+@pytest.mark.central
+@pytest.mark.parametrize(
+    ("setting", "app", "handler", "is_held"),
+    [("", None, None, False), ("on", None, None, True), ("", True, None, True), ("", None, True, True)],
+)
+async def test_a_run_with_earlier_rules_is_strict_only_if_a_setting_says_so(
+    simulating, monkeypatch, *, setting, app, handler, is_held
+):
+    monkeypatch.setenv("FF_STRICT", setting)
+    ff = app_with(in_closure, strict=app, handler={"strict": handler})
+    async with AsyncExitStack() as exits:
+        with earlier_workers():
+            sim = await exits.enter_async_context(simulating(ff))
+            earlier = await ff.submit("job")
+            await sim.settle()
+        await sim.crash()
+        new = await ff.submit("job")
+        await sim.advance(130)
+        held_back = {run.execution_id async for run in ff.runs(held_back=True)}
+        assert (earlier.execution_id in held_back, new.execution_id in held_back) == (is_held, True)
+        assert await earlier.state() == ("waiting" if is_held else "completed")
+
+
+async def test_a_corrected_input_that_skips_a_recorded_step_is_named_as_the_cause(ff, sim):
+    @ff.handler
+    async def order(task: Task, method: str) -> None:
+        await task.step(f"pay by {method}", use)
+        if method == "card":
+            raise Fatal("declined")
+
+    run = await ff.submit(order, "card")
+    await run.wait()
+    await run.replay(input="invoice", keep_journal=True)
+    await sim.settle()
+    assert "If the corrected input takes another path" in await why(sim, run)
+    await run.waive()
+    await run.result()
+
+
 def test_a_mistyped_value_of_strict_is_refused(monkeypatch):
     with pytest.raises(errors.InvalidInput, match="strict"):
         FlowFabric(strict="no")
@@ -188,11 +233,11 @@ def test_a_mistyped_value_of_strict_is_refused(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_strict_app_holds_a_renamed_step_back_without_a_version(simulating):
+async def test_a_renamed_step_is_held_back_by_default(simulating):
     charges = []
 
     def named(name):
-        return app_with(lambda task: task.step(name, charges.append, 1), strict=True)
+        return app_with(lambda task: task.step(name, charges.append, 1))
 
     async with simulating(ff := named("charge")) as sim:
         run = await ff.submit("job")
@@ -209,7 +254,7 @@ async def test_a_strict_app_holds_a_renamed_step_back_without_a_version(simulati
 @pytest.mark.parametrize(
     "cache", [{}, {"journal_cache_mb": 1, "journal_cache_min_entries": 0}], ids=["plain", "cached"]
 )
-async def test_a_waived_run_continues_as_in_an_ordinary_app(simulating, cache):
+async def test_a_waived_run_continues_as_without_strictness(simulating, cache):
     ff = app_with(stamp, strict=True)
     async with simulating(ff, **cache) as sim:
         run = await ff.submit("job")
@@ -223,7 +268,7 @@ async def test_a_waived_run_continues_as_in_an_ordinary_app(simulating, cache):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["a swap", "a versioned rename"])
-async def test_a_run_that_an_ordinary_app_would_hold_back_cannot_be_waived(simulating, fault):
+async def test_a_run_that_is_held_back_even_without_strictness_cannot_be_waived(simulating, fault):
     items = ["a", "b"]
 
     async def body(task):

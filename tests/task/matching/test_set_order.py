@@ -1,4 +1,7 @@
-"""A re-run that picks another item from a recorded set than the first run is held back."""
+"""A re-run that picks another item from a recorded set than the first run is held back.
+
+That holds even with ``strict=False``, which lets other changes of arguments pass.
+"""
 
 import itertools
 from dataclasses import dataclass
@@ -121,7 +124,7 @@ HARMLESS = {
 }
 
 
-def declare(ff, source, pick):
+def declare(ff, source, pick, **options):
     @ff.handler
     async def ask(person: str) -> None:
         pass
@@ -130,7 +133,7 @@ def declare(ff, source, pick):
     async def find() -> set[Person]:
         return on_call()
 
-    @ff.handler(lock="people")
+    @ff.handler(lock="people", **options)
     async def assign(task: Task, given: set[Person]) -> None:
         await pick(task, await source(task, given))
         await task.sleep(3_600)
@@ -153,14 +156,14 @@ async def after_another_process(ff, sim, handler, given=()):
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("pick", PICKS)
 async def test_another_pick_is_held_back(ff, sim, source, pick):
-    handler = declare(ff, SOURCES[source], PICKS[pick])
+    handler = declare(ff, SOURCES[source], PICKS[pick], strict=False)
     run = await after_another_process(ff, sim, handler, Person if source == "input" else ())
     assert "another item of a set" in await why(sim, run)
 
 
 @pytest.mark.parametrize("use", HARMLESS)
 async def test_a_use_that_does_not_depend_on_the_order_continues(ff, sim, use):
-    run = await after_another_process(ff, sim, declare(ff, SOURCES["step"], HARMLESS[use]))
+    run = await after_another_process(ff, sim, declare(ff, SOURCES["step"], HARMLESS[use], strict=False))
     assert await run.state() == "completed"
 
 
@@ -179,14 +182,16 @@ async def test_the_run_continues_where_the_set_has_its_first_order(ff, sim, pick
 @pytest.mark.parametrize(("use", "state"), [(PICKS["first"], "waiting"), (HARMLESS["sorted"], "completed")])
 async def test_encrypted_picks_are_compared_too(use, state):
     ff = FlowFabric(codec=Encrypt({"k1": b"k" * 32}))
-    handler = declare(ff, SOURCES["step"], use)
+    handler = declare(ff, SOURCES["step"], use, strict=False)
     async with simulate(ff) as sim:
         assert await (await after_another_process(ff, sim, handler)).state() == state
 
 
 async def test_a_reworded_text_that_names_an_item_continues(ff, sim):
     texts = iter(["Ask ann.", *["Please ask bob."] * 9])
-    handler = declare(ff, SOURCES["step"], lambda task, _people: task.step("ask", ignore, next(texts)))
+    handler = declare(
+        ff, SOURCES["step"], lambda task, _people: task.step("ask", ignore, next(texts)), strict=False
+    )
     assert await (await after_another_process(ff, sim, handler)).state() == "completed"
 
 
@@ -199,6 +204,7 @@ async def test_a_number_that_a_set_also_has_may_change(ff, sim):
         ff,
         lambda task, _given: task.step("find", hours),
         lambda task, _hours: task.step("ask", ignore, next(times, 10)),
+        strict=False,
     )
     assert await (await after_another_process(ff, sim, handler)).state() == "completed"
 
@@ -220,7 +226,7 @@ async def test_a_pick_is_noticed_after_many_calls_whose_arguments_change(ff, sim
 async def test_a_process_searches_only_once_for_each_changed_call(ff, sim, did, monkeypatch):
     monkeypatch.setattr(ReceivedSets, "with_other_picks", lambda _sets, name, _values: did.append(name) or ())
 
-    @ff.handler(resident=False)
+    @ff.handler(resident=False, strict=False)
     async def remind(task: Task):
         for person in sorted(await task.step("find", on_call)):
             await task.step(person.value, ignore, person, next(clock))
@@ -233,7 +239,7 @@ async def test_a_process_searches_only_once_for_each_changed_call(ff, sim, did, 
 @pytest.mark.central
 @pytest.mark.parametrize("is_concerned", [False, True])
 async def test_another_pick_holds_back_only_a_rollback_that_it_concerns(ff, sim, did, is_concerned):
-    @ff.handler(resident=False)
+    @ff.handler(resident=False, strict=False)
     async def review(task: Task):
         asked = []
         await task.on_rollback("release", did.append, asked if is_concerned else "room")

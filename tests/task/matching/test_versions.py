@@ -140,9 +140,9 @@ async def test_steps_behind_all_that_is_recorded_may_change(sim, did):
     assert did == ["a", "x", "y"]
 
 
-async def test_without_a_version_a_renamed_step_runs_and_one_warning_names_both(sim, did, caplog):
+async def test_without_strictness_a_renamed_step_runs_and_one_warning_names_both(sim, did, caplog):
     run = await begin(sim, app_of(script("a .", did), None))
-    await sim.deploy(app_of(script("x y .", did), None))
+    await sim.deploy(app_of(script("x y .", did), None, strict=False))
     await run.result()
     [warning] = caplog.messages
     assert "'x' would run, but 'a' was recorded" in warning

@@ -48,7 +48,7 @@ async def test_a_time_repeats_no_step_of_a_gathered_coroutine(finish, did):
         with Errors() as errors:
             errors.successes(await asyncio.gather(*map(handle, ITEMS), return_exceptions=True))
 
-    await finish(job, "work b")
+    await finish(job, "work b", strict=False)
     assert sorted(did) == once_each("work", "mark")
 
 

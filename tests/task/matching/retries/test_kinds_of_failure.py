@@ -157,5 +157,5 @@ async def test_a_loop_that_collects_timeouts_repeats_only_the_slow_item(finish, 
                         await (asyncio.wait_for(sending, LIMIT_S) if is_in_own_task else sending)
                     await task.step("mark", act, f"mark {item}")
 
-    await finish(job)
+    await finish(job, strict=False)
     assert sorted(did) == once_each("send", "mark", items="abcd")

@@ -38,7 +38,7 @@ async def perform(task, block, item, errors):
             await perform(task, one, own, errors)
 
     if kind in ("step", "stamped"):
-        assert await task.step(name, effect, label, clock() if kind == "stamped" else None) == label
+        assert await task.step(name, effect, label, world.clock() if kind == "stamped" else None) == label
     elif kind == "summary":
         await task.step(name, record, label, sum(one.args[0].endswith(item) for one in errors))
     elif kind == "sleep":
@@ -142,13 +142,15 @@ class CachingTask:
 async def test_each_distinct_call_has_its_effect_once(ff, sim, seed):
     draw, numbers = random.Random(seed), itertools.count()
     blocks, model = [generate(draw, numbers) for _ in range(2)], CachingTask()
+    strict = seed % 2 == 0  # A clock between steps is drift, so only the other handlers read one.
+    world.clock = int if strict else clock
     vars(world).update(seed=seed, sim=sim, did=[], tries=Counter(), may_crash=False, crashed=set())
     while (await asyncio.gather(handle(model, blocks), return_exceptions=True))[0]:
         pass
     expected = Counter(world.did)
     vars(world).update(did=[], tries=Counter(), may_crash=True)
 
-    @ff.handler(retries=100, backoff=1, version=1)
+    @ff.handler(retries=100, backoff=1, version=1, strict=strict)
     async def job(task: Task):
         await handle(task, blocks)
 

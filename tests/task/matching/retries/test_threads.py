@@ -51,7 +51,7 @@ async def test_a_sync_loop_marks_each_item_once_in_three_attempts(finish, did, c
                     task.step("work", send, invoice)
                     task.step("mark", *call(invoice))
 
-    await finish(job, *(f"work {item}" for item in failed))
+    await finish(job, *(f"work {item}" for item in failed), strict=False)
     assert sorted(did) == once_each("work", "mark")
 
 
@@ -65,7 +65,7 @@ async def test_a_pool_runs_each_step_once(finish, did, verbs, detail):
 
         in_pool(handle)
 
-    await finish(job, "work b")
+    await finish(job, "work b", strict=False)
     assert sorted(did) == once_each(*verbs)
 
 

@@ -146,7 +146,7 @@ async def test_a_varying_value_repeats_no_item_of_a_loop(finish, did, name, call
     async def job(task: Task):
         await loop(task, lambda item: task.step(name.format(item), *call(item)))
 
-    await finish(job, "work b")
+    await finish(job, "work b", strict=False)
     assert sorted(did) == once_each("work", "mark")
 
 
