@@ -167,6 +167,8 @@ class JournalEntry(Value):
     """The lease's epoch and the write's number, which order the entries of one millisecond, if known."""
     changed_arguments: tuple[Amount, ...] = ()
     """If a step has changed its plain arguments, the digest of each as the step has left it."""
+    is_optional: bool = False
+    """Whether the step was called from a thread pool or a callback, so that a re-run may omit it."""
 
 
 class CachedEntry(Value):
@@ -281,6 +283,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """With a compensation that has run, the number of signals that the journal's waits have received."""
     changed_arguments: Annotated[tuple[Amount, ...], Meta(max_length=CHANGED_ARGUMENTS_MAX)] = ()
     """See ``JournalEntry.changed_arguments``."""
+    is_optional: bool = False
+    """See ``JournalEntry.is_optional``."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from flowfabric import SyncTask, Task
+from flowfabric.testing import crash_at_each_step
 from flowfabric.worker.runs.dry_run import dry_run
 from tests.support.simulations import everywhere, steady_dump
 from tests.worker import reruns
@@ -267,3 +268,19 @@ async def test_a_task_that_the_winner_of_a_race_has_left_running_continues(sim, 
     await run.signal("go")
     await sim.advance(90)
     assert (did, await sim.waits(run)) == (["late"], ["end"])
+
+
+@pytest.mark.slow
+async def test_steps_of_a_pool_inside_a_step_are_not_taken_for_skipped_after_a_crash(ff):
+    @ff.handler
+    def sync_files(task: SyncTask) -> list[int]:
+        def import_all() -> list[int]:
+            with ThreadPoolExecutor(1) as pool:
+                return list(pool.map(lambda number: task.step(f"fetch {number}", abs, number), range(2)))
+
+        numbers = task.step("import", import_all)
+        task.step("report", int)
+        return numbers
+
+    async for crash in crash_at_each_step(ff, sync_files):
+        assert crash.result == [0, 1], crash.place

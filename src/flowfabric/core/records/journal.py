@@ -47,6 +47,7 @@ class JournalRecord(Record):
     sequence: tuple[int, int] | None = None
     attempt_index: int | None = None
     changed_arguments: tuple[int, ...] = ()
+    is_optional: bool = False
 
     @property
     def identity(self) -> str:

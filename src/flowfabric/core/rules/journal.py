@@ -140,6 +140,7 @@ def _record(
             fingerprint=0 if step is None else step.fingerprint,
             basis=0 if step is None else step.basis,
             changed_arguments=() if step is None else step.changed_arguments,
+            is_optional=step is not None and step.is_optional,
             started_at=None if args.took_ms is None else max(ended_at - args.took_ms, lease.acquired_at),
             ended_at=None if ended_at == work.now else ended_at,
             role=role,
@@ -510,4 +511,5 @@ def journal_entry(record: JournalRecord) -> JournalEntry:
         sequence=record.sequence,
         attempt_index=record.attempt_index,
         changed_arguments=record.changed_arguments,
+        is_optional=record.is_optional,
     )

@@ -177,6 +177,7 @@ async def run_step(
                 took_ms=tries.took_ms if is_compensation or role is Role.STEP else None,
                 fingerprint=fingerprint,
                 basis=fingerprint and basis,
+                is_optional=call.is_optional,
                 given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
                 **fields,
             )

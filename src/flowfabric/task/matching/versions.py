@@ -611,7 +611,7 @@ class JournalGuard:
         recorded: dict[str, deque[tuple[JournalKey, Role]]] = defaultdict(deque)
         for entry, is_detour in self.with_detours():
             role, own_path = role_of(entry), _path_of(entry)
-            if role in roles.REQUIRED and own_path is not None and not is_detour:
+            if role in roles.REQUIRED and own_path is not None and not (is_detour or entry.is_optional):
                 for path, journal_key in _with_groups((entry.name, entry.ordinal), own_path):
                     recorded[path].append((journal_key, role if path == own_path else Role.STEP))
         return recorded
@@ -637,9 +637,9 @@ def _latest(entries: Sequence[JournalEntry]) -> list[JournalEntry]:
 
 
 def _is_own_work(entry: JournalEntry) -> bool:
-    """Return whether an entry is a required call with an effect, outside steps and ``map``."""
+    """Return whether an entry is a required call with an effect, outside steps, pools and ``map``."""
     role, path = role_of(entry), _path_of(entry)
-    if path is None or role not in roles.REQUIRED or role in roles.ADDABLE:
+    if path is None or entry.is_optional or role not in roles.REQUIRED or role in roles.ADDABLE:
         return False
     return all(
         is_group and roles.split(name)[1] != "map" for (name, _), is_group in roles.enclosing_calls(path)
