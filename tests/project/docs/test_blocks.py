@@ -6,7 +6,7 @@ from flowfabric.util.warning_codes import Code
 from tests.project.docs.pages import PAGES, blocks, name_of
 from tests.project.docs.running import calls_of_the_command, parse_commands, read_documents, with_needs
 
-SHOWN_MISTAKES = {"docs/how-it-works.md": {"step_skipped"}, "docs/values.md": {"step_type_lost"}}
+SHOWN_MISTAKES = {"docs/values.md": {"step_type_lost"}}
 
 
 @pytest.mark.slow

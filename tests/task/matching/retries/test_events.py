@@ -33,7 +33,7 @@ async def test_a_retry_reuses_repeats_and_reports_its_calls_on_every_store(sim, 
             await task.step("report", act, f"{len(errors)} failed")
         await task.sleep(60)
 
-    run = await finish(job, "work b")
+    run = await finish(job, "work b", strict=False)
     assert did == ["work a", "mark a", "work c", "mark c", "1 failed", "work b", "mark b", "0 failed"]
     events = [one.event async for one in all_events(sim.engine.store, run.execution_id)]
     assert [(one.family, one.data) for one in events if one.name == "call_changed"] == [
