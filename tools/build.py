@@ -282,6 +282,7 @@ def render_warnings() -> str:
         "- An app logs it once for each handler and place, or for each run or due time if the table says so.",
         f"  It remembers {REMEMBERED_MAX:,} warnings, and logs up to {PER_MINUTE_MAX} of a code per minute.",
         "- `FlowFabric(ignore_warnings=[...])`, `FF_IGNORE_WARNINGS` and a Django option silence codes.",
+        "  An unknown code there causes `setting_ignored`.",
         "  A warning outside workers, as for a `Cron`, follows the app that was created last.",
         "- The metric `ff_warning_total` counts every occurrence that is not silenced.",
         "- A simulation starts with nothing remembered, and lists its warnings in `sim.warnings`.",

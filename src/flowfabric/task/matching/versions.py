@@ -330,7 +330,7 @@ class JournalGuard:
             for (path, with_nested), calls in self._last_calls.items():
                 if path and not with_nested and not self._is_in_ended_call(path):
                     ahead += [call for call in calls if not any(precedes(call, last) for last in main)]
-        return next((call for call in ahead if not self._is_reached(call)), None)
+        return next((call for call in ahead if not (call.is_optional or self._is_reached(call))), None)
 
     def _is_in_ended_call(self, path: str) -> bool:
         """Return whether a branch is in a race or a map that has ended, which a re-run need not enter."""

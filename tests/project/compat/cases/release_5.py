@@ -117,6 +117,10 @@ class OnePerWorker(Case):
 class HeldBack(Case):
     end, effects = ["first", "last"], ("first", "last")
 
+    def register(self, name, **options):
+        # The apps of the first releases with this case are strict, and their handlers have no such option.
+        super().register(name, **options, **({} if self.ff._strict else {"strict": True}))
+
     # Only the same code reports drift, so another version's worker would complete the run.
     @handler(resident=False, lane=ONE_VERSION)
     async def main(self, task: Task) -> list:

@@ -1,14 +1,16 @@
-"""The cases that need release 7: declared steps, Celery, stored retention periods and failing runs."""
+"""The cases that need release 7: declared steps, Celery, stored periods, failing runs and slips."""
 
 import asyncio
 import math
 import threading
+import uuid
 from contextlib import suppress
 from functools import partial
 
 from celery import Celery, chain, chord, group
 
 from flowfabric import FixedBackoff, SyncTask, Task, step
+from flowfabric.contracts import journal
 from flowfabric.integrations.celery import attach
 from tests.project.compat.cases.base import HALTED, LATER, MONTH, Case, Untouched, handler, same, soon
 
@@ -74,6 +76,44 @@ class DeclaredStepsInBranches(Case):
 
     async def resume(self):
         await self.run().cancel()
+
+
+class Slips(Case):
+    """A run with the mistakes that later releases hold back. It has them only if this release begins it."""
+
+    end, effects = "done", ("sign", "sort", "ship")
+
+    def sort(self, items: list[int]) -> None:
+        items.sort()
+        self.do("sort")
+
+    @handler(resident=False)
+    async def main(self, task: Task, has_slips: bool) -> str:
+        await task.step("sign", lambda _: self.do("sign"), uuid.uuid4().hex if has_slips else "")
+        await task.step("sort", self.sort, [2, 1] if has_slips else [1, 2])
+        await task.wait_for_signal("go")
+        if has_slips:
+            task.step("count", self.do, "count")
+        await task.step("ship", self.do, "ship")
+        return "done"
+
+    async def begin(self):
+        await self.start("main", self.left, self.main, not hasattr(journal, "EDITION"))
+
+
+class ChangedArgument(Case):
+    end, effects = [1, 2], ("sort",)
+
+    def sort(self, items: list[int]) -> list[int]:
+        items.sort()
+        self.do("sort")
+        return items
+
+    @handler(resident=False)
+    async def main(self, task: Task) -> list[int]:
+        items = await task.step("sort", self.sort, [2, 1])
+        await task.wait_for_signal("go")
+        return items
 
 
 class CeleryTasks(Untouched):
