@@ -11,6 +11,7 @@ from flowfabric.contracts.failing import FailingTry
 from flowfabric.contracts.states import AttemptType, LifecyclePhase, TerminalOutcome
 from flowfabric.core.journal.roles import step_title
 from flowfabric.core.payloads.coded_payloads import describe
+from flowfabric.core.payloads.payload_marks import split_labels
 from flowfabric.core.projection import project
 from flowfabric.core.state import is_terminal, public_state
 from flowfabric.core.vocabulary import Continuation
@@ -204,6 +205,7 @@ def text_prefix(data: bytes, size: int) -> str:
     """
     if (description := describe(data)) is not None:
         return description
+    data = split_labels(data)[0]
     return (data if len(data) <= size else _CUT_TOKEN.sub(b"", data[:size])).decode(errors="ignore")
 
 

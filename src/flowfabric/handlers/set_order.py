@@ -11,7 +11,13 @@ from msgspec.structs import replace
 
 from flowfabric.codec.json_form import fields_of, split_array, split_object, write_json
 from flowfabric.core.digests import content_digest
-from flowfabric.core.payloads.payload_marks import ARGUMENTS, CLASS_TAG, UNSET, without_marks
+from flowfabric.core.payloads.payload_marks import (
+    ARGUMENTS,
+    CLASS_TAG,
+    UNSET,
+    without_marks,
+    without_value_labels,
+)
 from flowfabric.handlers import BoundCall
 
 if TYPE_CHECKING:
@@ -34,6 +40,7 @@ def input_digest(submission: CreateExecutionArgs, value: Any) -> bytes:
     if encoding not in ("json", ARGUMENTS):
         return content_digest((encoding, payload))
     ordered = with_sorted_sets(value, payload, encoding) or without_marks(payload, encoding).strip()
+    payload = without_value_labels(payload)
     marks = payload[len(payload.rstrip()) :], CLASS_TAG.findall(payload), payload.count(UNSET)
     return content_digest((encoding, ordered, marks))
 

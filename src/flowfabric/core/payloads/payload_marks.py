@@ -56,6 +56,13 @@ are joined with commas, deflated, and appended to the document with a space for 
 1 bit. ``UNVALIDATED`` and ``FIELDWISE`` come after the labels.
 """
 
+VALUE_LABEL: Final = "!"
+"""The start of a label that gives a part its class only if the reader's type names none.
+
+The class follows, and then a space and a time zone unless ``@`` introduces one. Releases up to 0.2.0 neither
+write nor apply these labels.
+"""
+
 LABELLED_ENDS: Final = (LABELLED, LABELLED + UNVALIDATED, LABELLED + FIELDWISE)
 LABELS_BYTES_MAX: Final = 16 * 1024 * 1024
 """The maximum decompressed size of a document's type labels. Anything beyond this size is ignored."""
@@ -89,6 +96,19 @@ def split_labels(data: bytes) -> tuple[bytes, list[str]]:
     return document + end, labels.split(",")
 
 
+def without_value_labels(data: bytes) -> bytes:
+    """Return a payload as releases up to 0.2.0 wrote it, for a digest that includes the other marks.
+
+    >>> without_value_labels(with_labels(b'["40"]', ["", "!Decimal"]))
+    b'["40"]'
+    """
+    document, labels = split_labels(data)
+    others = ["".join(one.partition("@")[1:]) if one.startswith(VALUE_LABEL) else one for one in labels]
+    if others == labels:
+        return data
+    return with_labels(document, others) if any(others) else document
+
+
 def joined_arrays(*documents: bytes) -> bytes:
     """Return the concatenation of JSON arrays, with the marks of their items.
 
@@ -101,7 +121,7 @@ def joined_arrays(*documents: bytes) -> bytes:
         return joined
     all_labels = [""]
     for array, labels in arrays:
-        count = _count_parts(json.loads(without_class_tags(array)))
+        count = count_parts(json.loads(without_class_tags(array)))
         all_labels += labels[1:] if len(labels) == count else [""] * (count - 1)
     return with_labels(joined, all_labels)
 
@@ -135,11 +155,11 @@ def array_length(data: bytes) -> int | None:
         return None
 
 
-def _count_parts(parsed: object) -> int:
+def count_parts(parsed: object) -> int:
     """Return the number of values and keys in a parsed document, which is its number of labels."""
     if isinstance(parsed, dict):
-        return 1 + len(parsed) + sum(map(_count_parts, parsed.values()))
-    return 1 + sum(map(_count_parts, parsed)) if isinstance(parsed, list) else 1
+        return 1 + len(parsed) + sum(map(count_parts, parsed.values()))
+    return 1 + sum(map(count_parts, parsed)) if isinstance(parsed, list) else 1
 
 
 def without_class_tags(data: bytes) -> bytes:

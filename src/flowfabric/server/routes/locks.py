@@ -10,6 +10,7 @@ from starlette.responses import Response
 from flowfabric import errors
 from flowfabric.codec import JSON, decode_value
 from flowfabric.contracts.locks import ReadLockArgs
+from flowfabric.core.payloads.payload_marks import without_marks
 from flowfabric.server.routing import plain_route, text
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ async def read_lock(request: ApiRequest) -> Response:
         places=info.places,
     )
     if info.state is not None and info.state_encoding == JSON:
-        answer.state = decode_value(info.state, JSON)
+        answer.state = decode_value(without_marks(info.state, JSON), JSON)
     else:
         answer.state_base64 = info.state
     return request.respond(answer)

@@ -23,7 +23,7 @@ from flowfabric.contracts.member_errors import name_member
 from flowfabric.core.commands import CheckFlowArgs
 from flowfabric.core.payloads.call_digests import have_same_defaults
 from flowfabric.core.payloads.coded_payloads import coded_header
-from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.core.payloads.payload_marks import without_marks, without_value_labels
 from flowfabric.core.policies import resolve_names
 from flowfabric.core.records import (
     Budget,
@@ -106,13 +106,12 @@ def _new_keys(args: SubmitFlowArgs) -> tuple[Key, ...]:
 
 
 def _input_digest(submission: CreateExecutionArgs, known: bytes = b"") -> bytes:
-    """Return the digest of an input, which is ``known`` unless the input is coded."""
+    """Return the digest of an input, which is ``known`` unless the input is coded or has value labels."""
     header = coded_header(submission.input_payload, submission.payload_encoding)
-    return (
-        header.digest.encode()
-        if header and header.digest
-        else known or hashlib.sha256(submission.input_payload).digest()
-    )
+    if header and header.digest:
+        return header.digest.encode()
+    data = without_value_labels(submission.input_payload)
+    return known if known and data == submission.input_payload else hashlib.sha256(data).digest()
 
 
 @rule(SubmitFlowArgs, subject=flow_subject, reads=_read_keys, creates=_new_keys)

@@ -23,7 +23,7 @@ from flowfabric.contracts.schedules import (
 from flowfabric.core.cron import time_after
 from flowfabric.core.payloads.coded_payloads import coded_header
 from flowfabric.core.payloads.input_bindings import UNBOUND
-from flowfabric.core.payloads.payload_marks import without_marks
+from flowfabric.core.payloads.payload_marks import without_marks, without_value_labels
 from flowfabric.core.records import Schedule, ScheduleTemplate, Settings, in_order, schedule_identity
 from flowfabric.core.registry import rule
 from flowfabric.core.rules.admission import require_budgets_and_quota
@@ -121,6 +121,8 @@ def declare_schedule(work: Work, args: DeclareScheduleArgs) -> ScheduleUpdated:
     if after is None:
         return replace(OVERRULED, overrides=before.overrides)
     if after == before and version == schedule.version:
+        if not (args.by_handler or schedule.ended):
+            _rebind(work, schedule, args)
         return replace(UNCHANGED, overrides=before.overrides)
 
     if template is None:
@@ -252,13 +254,21 @@ def _apply(
 
 
 def _rebind(work: Work, schedule: Schedule, args: CreateScheduleArgs | DeclareScheduleArgs) -> None:
-    """Take a repeated definition's binding if its handler has none of the stored binding's parameters."""
+    """Take from a repeated definition what no comparison includes.
+
+    That is its input's value labels, and its binding if its handler has none of the stored one's parameters.
+    """
     if args.submission is None or args.existing_only:
         return
     template = template_of(work, schedule)
     old, new = template.submission.input_binding, args.submission.input_binding
     if old and new and old != new and set(old.names).isdisjoint(new.names):
         work.edit(template).submission = replace(template.submission, input_binding=new)
+    stored, given = template.submission.input_payload, args.submission.input_payload
+    # A definition without labels may come from an earlier release, and so removes none.
+    if given != stored and given != without_value_labels(given) == without_value_labels(stored):
+        template = work.edit(template_of(work, schedule))
+        template.submission = replace(template.submission, input_payload=given)
 
 
 def _settings_of(schedule: Schedule) -> Settings:
@@ -381,14 +391,14 @@ def _is_same(stored: ScheduleTemplate, template: ScheduleTemplate) -> bool:
 
 
 def _comparable(template: ScheduleTemplate) -> ScheduleTemplate:
-    """Return a template without what may differ each time: uncompared tags, and a coded input's bytes."""
+    """Return a template without what may differ each time: uncompared tags, and how an input is coded."""
     if uncompared := template.submission.uncompared_tags:
         tags = {tag: value for tag, value in template.submission.tags.items() if tag not in uncompared}
         template = replace(template, submission=replace(template.submission, tags=tags, uncompared_tags=()))
     header = coded_header(template.submission.input_payload, template.submission.payload_encoding)
-    if header is None or not header.digest:
-        return template
-    return replace(template, submission=replace(template.submission, input_payload=header.digest.encode()))
+    data = template.submission.input_payload
+    data = header.digest.encode() if header and header.digest else without_value_labels(data)
+    return replace(template, submission=replace(template.submission, input_payload=data))
 
 
 def _conflict(schedule: Schedule) -> errors.ScheduleConflict:
