@@ -178,7 +178,7 @@ VALUES: list[tuple[Any, Any]] = [
 @pytest.mark.parametrize(("value", "kind"), VALUES)
 def test_a_value_survives_the_way_there_and_back(value: Any, kind: Any) -> None:
     data, encoding = encode_value(value, kind)
-    assert (without_marks(data, encoding), encoding) == encode_value(value)
+    assert (without_marks(data, encoding), encoding) == encode_value(value, labels_values=False)
     read = decode_value(data, encoding, kind)
     assert read == value
     assert type(read) is type(value)

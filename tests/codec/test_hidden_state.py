@@ -206,7 +206,7 @@ def test_a_zone_from_dateutil_arrives_as_the_same_zone(caplog):
 def test_an_offset_with_seconds_keeps_its_instant_and_its_zone():
     old = datetime(1930, 3, 20, 9, tzinfo=ZoneInfo("Africa/Monrovia"))
     assert {repr(read) for read in arrivals(old, datetime)} == {repr(old)}
-    assert datetime.fromisoformat(decode_value(*encode_value(old))) == old
+    assert repr(decode_value(*encode_value(old))) == repr(old)
 
 
 @pytest.mark.parametrize(

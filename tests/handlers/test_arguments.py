@@ -421,7 +421,7 @@ async def test_an_iterator_is_read_once_for_an_iterable(ff, sim):
 
 def test_an_argument_that_would_not_arrive_intact_is_refused_by_name(ff):
     @ff.handler
-    async def take(a, b): ...
+    async def take(a, b: str | bytes): ...
 
     with pytest.raises(Unencodable, match="argument 'b': bytes would come back as text"):
         take.bind(1, b"raw")

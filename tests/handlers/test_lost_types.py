@@ -16,7 +16,8 @@ class Order:
 
 
 KEPT = [7, 0.5, "40", None, True, [1, [2]], (1, 2), {"rows": [(1, "a")]}, [], {}, 2**70]
-LOST = [Decimal(40), date(2026, 1, 1), UUID(int=1), Order(1), {"rows": [Decimal(1)]}, {1: "a"}, {1, 2}]
+KEPT += [Decimal(40), date(2026, 1, 1), UUID(int=1), {"rows": [Decimal(1)]}, {1: "a"}]
+LOST = [Order(1), {"rows": [Order(1)]}, {0.5: "a"}, {1, 2}]
 WAYS = {
     "plain": lambda ff, task, value: ff.submit("one", value),
     "bound": lambda ff, task, value: ff.submit(ff.handlers["two"].bind(1, price=value)),
@@ -44,9 +45,9 @@ def codes_after(ff, sim):
 
 @pytest.mark.parametrize("way", WAYS)
 async def test_each_way_of_submitting_names_the_parameter_and_both_classes(sim, codes_after, way):
-    assert await codes_after(way, Decimal(40)) == ["input_type_lost"]
+    assert await codes_after(way, Order(1)) == ["input_type_lost"]
     assert "'price' of the handler" in sim.warnings[0].message
-    assert "Decimal reaches the handler as str" in sim.warnings[0].message
+    assert "Order reaches the handler as dict" in sim.warnings[0].message
 
 
 @pytest.mark.parametrize("way", ["plain", "bound"])
@@ -57,7 +58,7 @@ async def test_only_a_value_that_changes_is_reported(codes_after, way, value):
 
 async def test_a_parameter_with_a_type_is_not_reported(ff, sim):
     @ff.handler
-    async def bill(price: Decimal, note=""): ...
+    async def bill(order: Order, note=""): ...
 
-    await ff.submit(bill.bind(Decimal(40), note="urgent"))
+    await ff.submit(bill.bind(Order(1), note="urgent"))
     assert sim.warnings == []

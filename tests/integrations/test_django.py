@@ -5,6 +5,7 @@ import sys
 import threading
 from contextlib import suppress
 from datetime import timedelta
+from http import HTTPStatus
 from importlib import import_module
 from unittest.mock import Mock
 
@@ -39,6 +40,10 @@ def divide(a, *, by):
 
 def own_priority(context):
     return {None: context.task_result.task.priority}
+
+
+def describe(*args):
+    return repr(args)
 
 
 def too_large():
@@ -284,6 +289,11 @@ def test_a_queue_that_no_declaration_names_is_warned_of_once(caplog):
 def test_a_task_sees_its_priority_and_may_return_any_key_that_json_takes():
     finish(result := tasks.task(own_priority, takes_context=True).using(priority=50).enqueue())
     assert result.return_value == {"null": 50}
+
+
+def test_a_task_gets_the_value_of_an_enum_member_and_a_key_as_a_string():
+    finish(result := tasks.task(describe).enqueue(HTTPStatus.OK, {7: 1}))
+    assert result.return_value == "(200, {'7': 1})"
 
 
 def test_a_result_that_cannot_be_stored_is_not_signalled_as_a_success():

@@ -17,6 +17,7 @@ from flowfabric.integrations.sqlalchemy import once, step_table
 from flowfabric.testing import crash_at_each_step, simulate
 from tests.integrations.payments import Database, Payment, Receipt, pay
 from tests.support.simulations import everywhere
+from tests.support.untyped import ROW
 
 pytestmark = pytest.mark.library
 
@@ -42,6 +43,16 @@ async def test_every_round_commits_once_whichever_step_a_crash_hits(ff, database
         paid += 2
         assert (crash.result, database.counts()) == ([paid - 1, paid], (paid, paid)), crash.place
     assert paid >= 10
+
+
+@only("sqlite")
+async def test_an_untyped_result_keeps_its_classes_whichever_step_a_crash_hits(ff, database):
+    @ff.handler
+    async def report(task: Task):
+        return await task.step("load", database.once(task, lambda _session: ROW))
+
+    async for crash in crash_at_each_step(ff, report):
+        assert repr(crash.result) == repr(ROW), crash.place
 
 
 @only("sqlite")

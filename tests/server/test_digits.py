@@ -146,7 +146,7 @@ async def test_a_signal_keeps_its_digits(post, ff, sim, through):
         )
     assert (await post(path, body, OUT_OF_RANGE)).status_code == 400
     assert (await post(path, body)).status_code == 200
-    assert await run.result() == decimals(NUMBERS)
+    assert list(map(str, await run.result())) == decimals(NUMBERS)
 
 
 @pytest.mark.slow
@@ -166,7 +166,7 @@ async def test_an_answer_is_recorded_and_listed_with_its_digits(client, post, ff
     await post(path, answer)
     assert NUMBERS in (await client.get("/v1/approvals")).text
     await run.approve("pay", by="bob")
-    assert await run.result() == decimals(NUMBERS)
+    assert list(map(str, await run.result())) == decimals(NUMBERS)
 
 
 @everywhere
@@ -193,4 +193,4 @@ async def test_an_edit_of_the_last_digit_is_an_edit_and_reaches_the_call(client,
     assert f'"arguments":{{"amount":{LONG}}}' in listed
     assert json.loads(listed)["approvals"][0]["missing"] == ["ada"]
     await approve("ada", LONG)
-    assert await run.result() == {"amount": LONG}
+    assert await run.result() == {"amount": Decimal(LONG)}

@@ -680,7 +680,7 @@ class FlowRun:
         """Wait for the flow to end, and return the results of its final members, keyed by name.
 
         A member is final if no other member depends on it. A member that was cancelled because its join no
-        longer needed it is omitted. A handle from ``ff.flow_run`` returns plain JSON values, and uses the run
+        longer needed it is omitted. A handle from ``ff.flow_run`` decodes without a type, and uses the run
         id for a member that has no name of its own.
 
         Args:

@@ -40,7 +40,7 @@ class Step:
 
     @property
     def result(self) -> Any:
-        """The step's result, as JSON values or as bytes."""
+        """The step's result, decoded without a type."""
         data, encoding = self._recorded.result, self._recorded.result_encoding
         return data if encoding is None else decode_result(data, encoding, Any)
 

@@ -534,7 +534,7 @@ class Run(Generic[T]):
         Args:
             name: the name of the signal that the handler waits for.
             payload: any JSON-serialisable value, or bytes.
-            reply_type: the type to decode the reply into. By default it is plain JSON data.
+            reply_type: the type to decode the reply into. By default, a dataclass becomes a dict.
             timeout: how long to wait once the signal is accepted; None waits for ever.
             source_identity: the sender's name, which is recorded with the signal.
             idempotency_key: a key with which asking again sends nothing, and finds the first reply.

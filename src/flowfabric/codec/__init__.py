@@ -56,6 +56,12 @@ from flowfabric.codec.roundtrip import (
 )
 from flowfabric.codec.type_hints import name_of, union_members
 from flowfabric.codec.type_shapes import UNTYPED, Form, Shape, shape_of
+from flowfabric.codec.untyped import (
+    has_use_for_labels,
+    is_plain_data,
+    with_labelled_classes,
+    with_value_labels,
+)
 from flowfabric.core.payloads.coded_payloads import coded_header, describe
 from flowfabric.core.payloads.payload_marks import (
     FIELDWISE,
@@ -94,12 +100,13 @@ _write_scalar: Final = msgspec.json.Encoder().encode
 log = logging.getLogger("flowfabric.worker")
 
 
-def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
+def encode_value(value: Any, expected: Any = Any, *, labels_values: bool = True) -> tuple[bytes, str]:
     """Encode a value, and return the bytes with the name of their encoding.
 
     Args:
         value: the value to store.
         expected: the type that the value will be decoded as; ``Any`` for plain data.
+        labels_values: whether a reader without a type gets classes such as ``Decimal`` back; see ``untyped``.
 
     Raises:
         Unencodable: the value is not JSON-serialisable, or part of it would not survive decoding.
@@ -110,8 +117,13 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
             raise Undecodable(f"expected {name_of(expected)}, got raw bytes")
         return bytes(value), BYTES
     if expected is not Any and not type(value) is expected in _BUILTIN:
-        return _encode_lossless(value, expected, result_of=None)[0], JSON
+        data = _encode_lossless(value, expected, result_of=None)[0]
+        if labels_values and has_use_for_labels(shape_of(expected), has_other_readers=True):
+            data = with_value_labels(data, value)
+        return data, JSON
     is_scalar = value is None or type(value) in (str, int, bool)
+    if not is_scalar and (plain := _plain_json(value)) is not None:
+        return plain, JSON
     written = _encodable(value) if not is_scalar and has_hidden_state(value) else value
     try:
         data = _write_scalar(value) if is_scalar else write_json(written)
@@ -123,7 +135,18 @@ def encode_value(value: Any, expected: Any = Any) -> tuple[bytes, str]:
         and (loss := _loss_error(value, parse_json(data), data, expected))
     ):
         raise loss
-    return data, JSON
+    return (with_value_labels(data, value) if labels_values and not is_scalar else data), JSON
+
+
+def _plain_json(value: Any) -> bytes | None:
+    """Return the JSON of plain data, which needs no checks or marks, or None for any other value."""
+    if type(value) not in (dict, list, tuple, float):
+        return None
+    try:
+        data = write_without_models(value)
+    except Exception:  # noqa: BLE001 - reading a field may raise anything, which the full encoding reports
+        return None
+    return data if data is not None and is_plain_data(value, len(data)) else None
 
 
 def encode_message(value: Any) -> tuple[bytes, str]:
@@ -134,6 +157,8 @@ def encode_message(value: Any) -> tuple[bytes, str]:
     """
     if isinstance(value, _RAW):
         return encode_value(value)
+    if (data := _plain_json(value)) is not None:
+        return data, JSON
     written = value
     if has_hidden_state(value):
         written = _encodable(value)
@@ -143,11 +168,12 @@ def encode_message(value: Any) -> tuple[bytes, str]:
     except _ENCODE_ERRORS:
         data = None
     if data is None:
-        data = add_marks(encode_value(written)[0], written)
+        data = add_marks(encode_value(written, labels_values=False)[0], written)
     if _has_private_part(written):
         with suppress(*_ENCODE_ERRORS):
             data = add_marks(write_json(expanded(written)), written)
-    return (with_zones(data, value) if _TIME.search(data) and has_zone(value) else data), JSON
+    data = with_zones(data, value) if _TIME.search(data) and has_zone(value) else data
+    return with_value_labels(data, value), JSON
 
 
 def _encodable(value: Any) -> Any:
@@ -192,13 +218,16 @@ def _names_private_fields(kind: Any) -> bool:
     return any(has_private_fields(record) for record in cast("frozenset[Any]", shape_of(kind).records))
 
 
-def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
+def encode_result(
+    value: Any, expected: Any, owner: str, *, has_other_readers: bool = False
+) -> tuple[bytes, str]:
     """Encode the return value of a step or handler, even if it fails validation against its annotation.
 
     Args:
         value: the return value.
         expected: the return annotation.
         owner: the step's name or the execution's id, for use in warnings.
+        has_other_readers: whether it may also be decoded without that annotation, as a run's result may.
 
     Raises:
         Unencodable: the value is not JSON-serialisable, or part of it would not survive decoding.
@@ -210,9 +239,12 @@ def encode_result(value: Any, expected: Any, owner: str) -> tuple[bytes, str]:
     if not isinstance(value, _RAW):
         data, decoded = _encode_lossless(value, expected, result_of=owner)
         # Decoding may convert and complete plain data, but readers must get the same fields every time.
-        if decoded is not value and runs_own_code(reader_of(expected)):
+        reader = reader_of(expected)
+        if decoded is not value and runs_own_code(reader):
             with suppress(Undecodable, Unencodable):
                 data, _ = _encode_lossless(decoded, expected, result_of=owner)
+        if has_use_for_labels(reader.shape, has_other_readers=has_other_readers):
+            data = with_value_labels(data, value)
         return data, JSON
     if _bytes_class(expected) is None:
         _warn_of_unvalidated(owner, f"expected {name_of(expected)}, got raw bytes")
@@ -381,13 +413,14 @@ def _labelled(
 def _read(reader: Reader, data: bytes, checks: Checks = Checks.ALL, *, is_result: bool = False) -> Any:
     """Decode a JSON document, and restore the time zones and classes named by its appended labels.
 
-    Restoring a class bypasses validators, so classes are restored only if the document is a result.
+    Restoring a class bypasses validators, so a part with a type changes its class only in a result.
     """
     if not data.endswith(LABELLED_ENDS):
         return reader(data, checks)
     data, labels = split_labels(data)
-    value, parsed = reader(data, checks), parse_json(without_class_tags(data))
-    return restored(value, parsed, reader.shape, labels, _read_part if is_result else None)
+    return with_labelled_classes(
+        reader(data, checks), data, reader.shape, labels, _read_part if is_result else None
+    )
 
 
 def _read_part(shape: Shape, part: Part) -> Any:
@@ -623,7 +656,7 @@ def as_recorded(value: Any, data: bytes, expected: Any, *, only_computed: bool =
     recorded = with_recorded_fields(value, document, reader, only_computed=only_computed)
     if recorded is value or not labels:
         return recorded
-    return restored(recorded, parse_json(without_class_tags(document)), reader.shape, labels, _read_part)
+    return with_labelled_classes(recorded, document, reader.shape, labels, _read_part)
 
 
 def decode_accepted(data: bytes, encoding: str | None, expected: Any) -> Any:

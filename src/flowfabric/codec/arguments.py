@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import JSON, Undecodable, Unencodable, decode_accepted, decode_value, encode_value
 from flowfabric.codec.json_form import has_zone, parse_json, split_array, split_object, write_json
-from flowfabric.codec.roundtrip import restored, with_zones
-from flowfabric.codec.type_shapes import shape_of
-from flowfabric.core.payloads.payload_marks import split_labels, without_class_tags
+from flowfabric.codec.roundtrip import with_zones
+from flowfabric.codec.type_shapes import Form, shape_of
+from flowfabric.codec.untyped import with_labelled_classes, with_value_labels
+from flowfabric.core.payloads.payload_marks import count_parts, split_labels, without_class_tags
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -33,15 +34,17 @@ def encode_arguments(values: Mapping[str, Any], type_of: Callable[[str], Any]) -
         except (Undecodable, Unencodable) as error:
             raise type(error)(f"argument {name!r}: {error}") from None
     data = b"{" + b",".join(members) + b"}"
-    return with_zones(data, ordered) if has_zone(ordered) else data
+    return with_value_labels(with_zones(data, ordered) if has_zone(ordered) else data, ordered)
 
 
 def _encode_member(value: Any, expected: Any) -> bytes:
-    data, encoding = encode_value(value, expected)
+    data, encoding = encode_value(value, expected, labels_values=False)
     if encoding == JSON:
         return split_labels(data)[0]
-    # Inside JSON, bytes are base64, which only a type that asks for bytes turns back.
+    # Inside JSON, bytes are base64, which only a label or a type that asks for bytes turns back.
     text = write_json(data)
+    if any(member.form is Form.ANY for member in shape_of(expected).members):
+        return text
     with suppress(Undecodable):
         if decode_value(text, JSON, expected) == data:
             return text
@@ -88,18 +91,20 @@ def decode_arguments(
         Undecodable: an argument does not have its parameter's type.
     """
     values, decode = {}, decode_accepted if is_accepted else decode_value
+    labels, end = split_labels(data)[1], 1
     for name, member in members.items():
         try:
-            values[name] = decode(member, JSON, type_of(name))
+            kind = type_of(name)
+            values[name] = decode(member, JSON, kind)
         except Undecodable as error:
             raise Undecodable(f"argument {name!r}: {error}") from None
-    document, labels = split_labels(data)
-    if not labels:
-        return values
-    parsed = parse_json(without_class_tags(document))
-    whole = values if isinstance(parsed, dict) else list(values.values())
-    zoned = restored(whole, parsed, shape_of(Any), labels, None)
-    return zoned if isinstance(zoned, dict) else dict(zip(values, zoned, strict=True))
+        if labels:
+            start = end + data.lstrip().startswith(b"{")  # A name has a label too.
+            end = start + count_parts(parse_json(without_class_tags(member)))
+            values[name] = with_labelled_classes(
+                values[name], member, shape_of(kind), labels[start:end], None
+            )
+    return values
 
 
 def reusable(value: Any, expected: Any) -> Any:

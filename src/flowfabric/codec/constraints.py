@@ -31,7 +31,8 @@ from flowfabric.codec.json_marks import restore_unset
 from flowfabric.codec.roundtrip import is_equal
 from flowfabric.codec.type_hints import map_arguments, parts_of, union_members, without_metadata
 from flowfabric.codec.type_shapes import Form, collection_of, shape_of
-from flowfabric.core.payloads.payload_marks import UNSET, without_class_tags
+from flowfabric.codec.untyped import with_labelled_classes, with_value_labels
+from flowfabric.core.payloads.payload_marks import UNSET, split_labels, without_class_tags
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -179,7 +180,8 @@ class Constraints:
         if UNSET in data:
             with suppress(*_REJECTIONS):
                 restore_unset(value, data)
-        return value
+        document, labels = split_labels(with_value_labels(split_labels(data)[0], decoded))
+        return with_labelled_classes(value, document, shape_of(self.bare), labels, None) if labels else value
 
     def _applied(self, value: Any, hint: Any, *, is_accepted: bool) -> Any:
         if typing.get_origin(hint) is not Annotated:

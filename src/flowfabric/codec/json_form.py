@@ -407,7 +407,7 @@ def has_zone(value: Any) -> bool:
         # Visit each object only once, because fields that are excluded from the JSON may form a cycle.
         elif id(part) not in seen:
             seen.add(id(part))
-            if (read_fields := _field_getter(kind)) is not None:
+            if (read_fields := field_getter(kind)) is not None:
                 parts += read_fields(part)
             elif kind is list and len(part) > _SHORT_LIST_MAX:
                 parts += _possibly_zoned(part)
@@ -442,7 +442,7 @@ def _possibly_zoned(items: list[Any]) -> list[Any]:
 
 
 @functools.lru_cache(1_024)
-def _field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
+def field_getter(kind: Any) -> Callable[[Any], Iterable[Any]] | None:
     """Return the fastest function for reading the field values of an instance of this class.
 
     Return None unless the class is a Pydantic model, a msgspec struct, a dataclass or an attrs class.

@@ -139,7 +139,7 @@ def parts_in(value: Any, parsed: Any, shape: Shape) -> list[Part]:
         parts.append(part)
         return part.value
 
-    _replace_parts(Part(value, parsed, shape.members), collect)
+    replace_parts(Part(value, parsed, shape.members), collect)
     return parts
 
 
@@ -204,11 +204,11 @@ def restored(
                     with suppress(TypeError, ValueError, LookupError):
                         result = read(member, part)
                         break
-        return _in_zone(result, zone) if zone and isinstance(result, (datetime, time)) else result
+        return in_zone(result, zone) if zone and isinstance(result, (datetime, time)) else result
 
     # Restoring copies objects, which some classes do not support. The value is then returned as it is.
     with suppress(Exception):
-        return _replace_parts(Part(value, parsed, shape.members), restore)
+        return replace_parts(Part(value, parsed, shape.members), restore)
     return value
 
 
@@ -224,7 +224,7 @@ def _classes(shapes: tuple[Shape, ...]) -> dict[type[Any], Shape]:
     return {kind: shape_of(kind) for kind in _STANDARD_SUBCLASSES if kind.__base__ in named} | named
 
 
-def _in_zone(value: datetime | time, name: str) -> datetime | time:
+def in_zone(value: datetime | time, name: str) -> datetime | time:
     """Attach a time zone without changing the instant.
 
     If the zone is unknown, or its rules have changed, the value keeps its fixed offset.
@@ -244,18 +244,23 @@ def _in_zone(value: datetime | time, name: str) -> datetime | time:
     return value
 
 
-def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
+def replace_parts(
+    whole: Part, replace: Callable[[Part], Any], replace_all: Callable[[Part], Any] | None = None
+) -> Any:
     """Call ``replace`` on every part, outermost first, and return the value with the parts replaced.
 
     The number and order of the calls depend only on the JSON document. Containers are not mutated: a
-    container is copied if any of its parts is replaced.
+    container is copied if any of its parts is replaced. ``replace_all`` may replace a list or a dict together
+    with its parts, or return ``NotImplemented``.
     """
     kind: Any = type(whole.value)
     if kind in _LEAVES and not isinstance(whole.parsed, (dict, list)):
         return replace(whole)
+    if replace_all is not None and kind in (dict, list) and (new := replace_all(whole)) is not NotImplemented:
+        return new
     if is_root_model(kind):
         root = Part(whole.value.root, whole.parsed, _field_shapes(whole.shapes, kind).get("root", ()))
-        new = _replace_parts(root, replace)
+        new = replace_parts(root, replace, replace_all)
         return whole.value if new is root.value else with_fields(whole.value, {"root": new})
     value, parsed = replace(whole), whole.parsed
     if not isinstance(parsed, (dict, list)):
@@ -266,9 +271,10 @@ def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
     names: list[str] = []
     if fields is not None:
         by_key = {key: name for name, key in (field_keys(kind) or {}).items()}
-        # A msgspec struct may be encoded as an array, which must then have one item for each field.
-        is_whole = isinstance(parsed, dict) or len(parsed) == len(fields)
-        names = [by_key.get(key) or key for key in parsed] if isinstance(parsed, dict) else list(fields)
+        # A msgspec struct may be encoded as an array: any tag, and then one item for each field.
+        tag = [""] * (getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None)
+        names = [by_key.get(key) or key for key in parsed] if isinstance(parsed, dict) else [*tag, *fields]
+        is_whole = len(parsed) == len(names)
         shapes = _field_shapes(whole.shapes, kind)
         children = [(fields.get(name, _ABSENT), shapes.get(name, ())) for name in names] if is_whole else []
     else:
@@ -286,7 +292,8 @@ def _replace_parts(whole: Part, replace: Callable[[Part], Any]) -> Any:
     for old_key, entry, (item, item_shapes) in zip(old_keys, parsed, children, strict=True):
         is_member = isinstance(parsed, dict)
         keys.append(replace(Part(old_key, entry, key_shapes, is_key=True)) if is_member else old_key)
-        items.append(_replace_parts(Part(item, parsed[entry] if is_member else entry, item_shapes), replace))
+        inner = Part(item, parsed[entry] if is_member else entry, item_shapes)
+        items.append(replace_parts(inner, replace, replace_all))
 
     changed = [
         index

@@ -18,6 +18,7 @@ from flowfabric.codec.json_form import has_zone
 from flowfabric.codec.json_readers import reader_of
 from flowfabric.codec.recorded import runs_own_code, written
 from flowfabric.codec.roundtrip import is_equal, with_zones
+from flowfabric.codec.untyped import with_value_labels
 from flowfabric.core.journal.contract import Rule, type_misfit
 from flowfabric.core.journal.roles import STATE_COPY_SUFFIX, Role
 from flowfabric.core.payloads.payload_marks import without_marks
@@ -186,4 +187,4 @@ def _json_of(value: Any, kind: Any, payload: bytes) -> str:
     except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
         raise Unencodable(f"a {type(value).__name__} has no JSON form") from error
     data = with_zones(data, value) if has_zone(value) else data
-    return "" if data == without_marks(payload, "json") else data.decode()
+    return "" if data == without_marks(payload, "json") else with_value_labels(data, value).decode()

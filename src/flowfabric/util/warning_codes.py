@@ -11,8 +11,8 @@ class Code(Enum):
     """A kind of warning. Users see its name in lower case, and the reference page shows its value."""
 
     # Values
-    STEP_TYPE_LOST = "A step without a return type gives back another value, such as a text for a `Decimal`."
-    INPUT_TYPE_LOST = "An argument for a parameter without a type reaches the handler as another value."
+    STEP_TYPE_LOST = "A step without a return type gives back another value, such as a dict for a dataclass."
+    INPUT_TYPE_LOST = "A parameter without a type gets another value, such as a dict for a dataclass."
     RESULT_UNVALIDATED = "A result does not fit its return type, and is stored as it was returned."
     VALUE_CHANGED = "A part of a value is decoded as another class, or without one of its settings."
     VALUE_NOT_RECORDED = "A computed argument or an agent's output cannot be recorded, and may differ later."

@@ -21,10 +21,9 @@ class Seat:
 @pytest.mark.parametrize(
     ("value", "change"),
     [
-        (Decimal(40), "value of the class Decimal reaches the handler as str"),
-        ({"days": (1, date(2027, 1, 4))}, "value of the class date reaches the handler as str"),
+        ({"seats": (date(2027, 1, 4), Seat())}, "value of the class Seat reaches the handler as dict"),
         ([Seat()], "value of the class Seat reaches the handler as dict"),
-        ({7: "seat"}, "key of the class int reaches the handler as str"),
+        ({0.5: "seat"}, "key of the class float reaches the handler as str"),
         ({7}, "value of the class set reaches the handler as list"),
     ],
 )
@@ -44,7 +43,7 @@ async def test_the_steps_of_a_sync_handler_and_of_a_map_are_checked(ff, sim):
     @ff.handler
     def bill(task: SyncTask) -> None:
         for _ in range(2):
-            task.step("price", asyncio.to_thread, lambda: Decimal(1))
+            task.step("price", asyncio.to_thread, lambda: Seat(1))
         task.map(lambda row: Seat(row + 1), [1, 2])
 
     await (await ff.submit(bill)).result()
@@ -52,16 +51,17 @@ async def test_the_steps_of_a_sync_handler_and_of_a_map_are_checked(ff, sim):
 
 
 async def test_equal_typed_and_discarded_results_cause_no_warning(ff, sim):
-    def price() -> Decimal:
-        return Decimal(40)
+    def price() -> Seat:
+        return Seat()
 
     @ff.handler
     async def bill(task: Task) -> None:
         for value in (None, math.pi, "a", b"a", (1, (2,)), {"a": [(1, 2)]}, Counter("aa"), HTTPStatus.OK):
             await task.step("plain", lambda one: one, value)
+        await task.step("labelled", lambda: {7: Decimal(40)})
         await task.step("typed", price)
         await task.step("in a thread", asyncio.to_thread, price)
-        await task.on_end("refund", lambda: Decimal(40))
+        await task.on_end("refund", lambda: Seat(1))
         await task.wait_for_approval(of=["ann"], notify=lambda _: Seat(), timeout=1)
 
     assert (await (await ff.submit(bill)).wait()).completed_at

@@ -2,6 +2,8 @@
 
 People see and edit plain JSON. The parts that they did not edit keep their classes, time zones and unset
 fields. If an edit does not show which part became which, and that matters, it is refused.
+
+Value labels also pass to edited and added parts, so that a corrected price is still a ``Decimal``.
 """
 
 from __future__ import annotations
@@ -13,10 +15,18 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from flowfabric.core.payloads.payload_marks import CLASS_KEY, UNSET, split_labels, with_labels, without_marks
+from flowfabric.core.payloads.payload_marks import (
+    CLASS_KEY,
+    UNSET,
+    VALUE_LABEL,
+    split_labels,
+    with_labels,
+    without_marks,
+    without_value_labels,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator
+    from collections.abc import Callable, Hashable, Iterator
 
 COMPARISONS_MAX: Final = 10_000
 """How many pairs of an old and a new item are compared in one collection. A larger edit is refused."""
@@ -43,14 +53,63 @@ def with_marks_of(original: bytes, edited: bytes) -> bytes:
     Raises:
         ValueError: the marks cannot be assigned. The message begins with the path of the value.
     """
-    if without_marks(original, "json") == original:
-        return edited
-    labels: list[str] = []
+    marked = without_value_labels(original)
     try:
-        document = _written(_merged(_parsed(original), _parsed(edited), "$"), labels)
+        if without_marks(marked, "json") != marked:
+            labels: list[str] = []
+            document = _written(_merged(_parsed(marked), _parsed(edited), "$"), labels)
+            edited = with_labels(document, labels) if any(labels) else document
+        return with_value_labels_of(original, edited)
     except RecursionError:
         raise ValueError("$: nested too deeply to be edited") from None
-    return with_labels(document, labels) if any(labels) else document
+
+
+def with_value_labels_of(original: bytes, edited: bytes) -> bytes:
+    """Return an edited JSON document with the value labels of the parts of ``original`` that it resembles.
+
+    A part gets the label on which these agree, in this order: the equal parts in its column, the part at its
+    place, and the whole column. A *column* is a path without its positions and its keys that have labels.
+    """
+    if without_value_labels(original) == original:
+        return edited
+    known: dict[Hashable, set[str]] = defaultdict(set)
+
+    def learn(part: _Part, traits: list[Hashable]) -> str:
+        own = part.label.partition("@")[0] if part.label.startswith(VALUE_LABEL) else ""
+        for trait in traits:
+            known[trait].add(own)
+        return own
+
+    labels: list[str] = []
+
+    def assign(part: _Part, traits: list[Hashable]) -> str:
+        own = next((min(known[trait]) for trait in traits if len(known[trait]) == 1), "")
+        is_zone = part.label.startswith("@")
+        labels.append(own.partition(" ")[0] + part.label if is_zone else part.label or own)
+        return own
+
+    _visit(_parsed(original), (), (), learn)
+    _visit(_parsed(edited), (), (), assign)
+    return with_labels(split_labels(edited)[0], labels) if any(labels) else edited
+
+
+def _visit(
+    part: _Part,
+    place: tuple[Hashable, ...],
+    column: tuple[Hashable, ...],
+    label_of: Callable[[_Part, list[Hashable]], str],
+) -> str:
+    """Call ``label_of`` with each value and key and its traits, in order. Return the label of ``part``."""
+    kind = type(part.value)
+    label = label_of(part, [("value", column, part.value), ("place", place, kind), ("column", column, kind)])
+    for index, item in enumerate(part.parts):
+        if not part.keys:
+            _visit(item, (*place, index), (*column, None), label_of)
+            continue
+        key = part.keys[index]
+        has_label = _visit(key, (*place, key.value, ()), (*column, ()), label_of)
+        _visit(item, (*place, key.value), (*column, None if has_label else key.value), label_of)
+    return label
 
 
 def _parsed(data: bytes) -> _Part:

@@ -8,6 +8,7 @@ import logging
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -121,7 +122,7 @@ def _publish(
         exchange=exchange,
         routing_key=routing_key,
         properties={
-            name: value
+            name: value.value if isinstance(value, Enum) else value  # as it comes from a broker
             for name, value in properties.items()
             if name not in _PRODUCER_OPTIONS and isinstance(value, str | int | float)
         },

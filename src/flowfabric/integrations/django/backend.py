@@ -168,7 +168,9 @@ class FlowFabricBackend(BaseTaskBackend):
             errors=[],
             worker_ids=[],
         )
-        call = TaskArguments(args=result.args, kwargs=result.kwargs)
+        # As on Django's other backends, an enum member arrives as its value and a key as a string.
+        given = TaskArguments(args=result.args, kwargs=result.kwargs)
+        call: TaskArguments = decode_value(*encode_value(given, TaskArguments, labels_values=False))
         options = SubmitOptions(
             execution_id=result.id,
             lane=task.queue_name,

@@ -168,4 +168,4 @@ async def _question(tool: str, whole: str) -> str:
 
 
 def _json(value: Any) -> str:
-    return encode_value(value)[0].decode()
+    return encode_value(value, labels_values=False)[0].decode()

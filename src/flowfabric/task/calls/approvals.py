@@ -35,6 +35,8 @@ from flowfabric.contracts.questions import ApprovalRequested, ApprovalTerms, Req
 from flowfabric.contracts.suspensions import Choice, FreshWaitpoint, Prompt, SuspensionReasonCode
 from flowfabric.core.journal.contract import type_misfit
 from flowfabric.core.journal.roles import Role
+from flowfabric.core.payloads.payload_edits import with_value_labels_of
+from flowfabric.core.payloads.payload_marks import without_value_labels
 from flowfabric.reruns.branches import Branch, active_branch, step_path
 from flowfabric.settings import variable
 from flowfabric.task.calls.call_questions import CallQuestion, question_about, question_text
@@ -114,14 +116,15 @@ class ApprovalWait:
         self._payload_type = payload_type
         self._notify = notify
         self._remind_every_ms = milliseconds(remind_every, "remind_every", may_be_zero=False)
-        name, asked = plain_text(name), (terms.of, quorum, question, call and call.data)
+        arguments = None if call is None else without_value_labels(call.data)
+        name, asked = plain_text(name), (terms.of, quorum, question, arguments)
         self._first = runtime.journal.next_key(
             name, fingerprint=digest_of, arguments=asked, repetition=Repetition.ASKS_AGAIN
         )
         self._name, self._terms, self._call = name, terms, call
         self._schema = schema if call is None else call.answer_schema(schema)
         # The arguments are recorded as a choice, so that other arguments make another question.
-        choices = () if call is None else (Choice(label="arguments", payload=call.data.decode()),)
+        choices = () if arguments is None else (Choice(label="arguments", payload=arguments.decode()),)
         self._question = Question(
             runtime, self._first, Prompt(signal_name=name, question=question, choices=choices)
         )
@@ -194,7 +197,9 @@ class ApprovalWait:
                     refuse_call(journal, Slip(reason, "the question opens, and nobody is notified"))
             await self._question.record(call, lambda _: self._waitpoint.waitpoint_id)
             for recorded in self._question.prompt.choices:
-                await self._settle_arguments(recorded.payload.encode())
+                asked = recorded.payload.encode()
+                marked = None if self._call is None else with_value_labels_of(self._call.data, asked)
+                await self._settle_arguments(asked, marked)
             self._prepare_request()
             while not isinstance(due := await self._advance(call), Decision):
                 for request in due:
@@ -224,7 +229,9 @@ class ApprovalWait:
         marker, call.data = attachment_key(self._first, Role.ARGUMENTS, zlib.crc32(data)), marked or data
         if (entry := journal.recorded.get(marker)) is not None:
             call.data = journal.value_of(entry, bytes)
-        elif (effective := call.effective()) != data and not journal.compensations.replaying():
+            return
+        effective = call.effective()
+        if without_value_labels(effective) != data and not journal.compensations.replaying():
             await journal.record_marker(marker, Role.ARGUMENTS, effective)
             call.data = effective
 

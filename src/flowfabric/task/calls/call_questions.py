@@ -12,8 +12,8 @@ from flowfabric.codec import Undecodable, Unencodable
 from flowfabric.codec.json_form import split_object
 from flowfabric.codec.type_schemas import arguments_schema
 from flowfabric.contracts.limits import ARGUMENTS_CHARS_MAX, PAYLOAD_SCHEMA_CHARS_MAX, TEXT_CHARS_MAX
-from flowfabric.core.payloads.payload_edits import with_marks_of
-from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks
+from flowfabric.core.payloads.payload_edits import with_marks_of, with_value_labels_of
+from flowfabric.core.payloads.payload_marks import ARGUMENTS, without_marks, without_value_labels
 from flowfabric.core.questions import is_same_json
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers import Handler
@@ -103,6 +103,7 @@ class CallQuestion:
             b"{" + b",".join(json.dumps(name).encode() + b":" + one for name, one in members.items()) + b"}"
         )
         plain = without_marks(given, ARGUMENTS)
+        rest = with_value_labels_of(answer, rest)
         return rest, None if plain == b"null" or is_same_json(plain, self.shown) else given
 
     def edited(self, edit: bytes) -> bytes:
@@ -138,8 +139,8 @@ def question_about(
         raise InvalidInput(
             field="arguments", rule=f"{name} cannot take them: {error}", rule_is="problem"
         ) from None
-    if len(data) > ARGUMENTS_CHARS_MAX:
-        raise InvalidInput(field="arguments", value=len(data), rule=f"at most {ARGUMENTS_CHARS_MAX} bytes")
+    if (size := len(without_value_labels(data))) > ARGUMENTS_CHARS_MAX:
+        raise InvalidInput(field="arguments", value=size, rule=f"at most {ARGUMENTS_CHARS_MAX} bytes")
     schemas = {one: parameters.schema_of(one) for one in parameters.named}
     others = None if parameters.others is None else ""
     text = arguments_schema(schemas, positional=(), required=parameters.required, others=others, aliases={})

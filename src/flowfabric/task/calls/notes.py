@@ -36,7 +36,7 @@ Execute = Callable[[Any], Awaitable[Any]]
 
 async def write_notes(runtime: Runtime, notes: dict[str, Any]) -> None:
     """Update the run's notes."""
-    patch, _ = encode_value(notes)
+    patch, _ = encode_value(notes, labels_values=False)
 
     async def write(fields: dict[str, Any], execute: Execute) -> None:
         async with runtime.notes.writing:

@@ -36,7 +36,9 @@ def new_frame(
     runtime: Runtime, frame_type: str, payload: Any, correlation_id: str | None, mode: StreamMode | None
 ) -> AppendFrameArgs:
     """Return the command that appends a frame under the current lease."""
-    data, encoding = (payload.encode(), "utf8") if isinstance(payload, str) else encode_value(payload)
+    data, encoding = (
+        (payload.encode(), "utf8") if isinstance(payload, str) else encode_value(payload, labels_values=False)
+    )
     return AppendFrameArgs(
         execution_id=runtime.execution_id,
         attempt_index=runtime.claim.attempt_index,

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol, cast
 
 from flowfabric.codec import Undecodable
+from flowfabric.codec.untyped import plain_values
 from flowfabric.contracts.branches import BranchesAnswered, SuspendBranchesArgs
 from flowfabric.contracts.children import CancelChildrenArgs
 from flowfabric.contracts.flows import FixParentResultsArgs
@@ -185,7 +186,8 @@ def _stop_before_call(app: App, attempt: LatestAttempt, *, needs_steps: bool) ->
         reason = "the journal has steps, but the handler takes no Task"
         return Stop("interrupted", finding=Finding(reason, held_back=True))
     has_begun = bool(journal.entries or claim.retry_count)
-    given = arguments_of(handler, with_current_binding(handler, claim), has_begun=has_begun)
+    with plain_values(is_wanted=claim.has_earlier_rules):
+        given = arguments_of(handler, with_current_binding(handler, claim), has_begun=has_begun)
     if handler.takes_task:
         return Stop("not_called", function=partial(handler.function, **given))
     arguments, named = handler.parameters.arranged(given)

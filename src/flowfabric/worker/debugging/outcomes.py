@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from flowfabric.codec import Undecodable
+from flowfabric.codec.untyped import plain_values
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.states import state_word
 from flowfabric.core.instants import moment_of
@@ -137,6 +138,7 @@ def _child_text(child: RunView) -> str:
 
 def _value_text(entry: JournalEntry) -> str:
     try:
-        return repr(step_value(entry, Any))
+        with plain_values():
+            return repr(step_value(entry, Any))
     except Undecodable:
         return f"{len(entry.value or b''):,} bytes"

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 from flowfabric.codec import Undecodable
+from flowfabric.codec.untyped import plain_values
 from flowfabric.contracts.executions import (
     CompleteExecutionArgs,
     FailExecutionArgs,
@@ -166,11 +167,9 @@ def version_misfit(handler: Handler[..., Any], claim: ClaimedWork) -> Finding | 
 def input_misfit(handler: Handler[..., Any], claim: ClaimedWork, journal: JournalPage) -> Finding | None:
     """Return the problem if the handler does not accept the execution's input."""
     try:
-        arguments_of(
-            handler,
-            with_current_binding(handler, claim),
-            has_begun=bool(journal.entries or claim.retry_count),
-        )
+        with plain_values(is_wanted=claim.has_earlier_rules):
+            has_begun = bool(journal.entries or claim.retry_count)
+            arguments_of(handler, with_current_binding(handler, claim), has_begun=has_begun)
     except Undecodable as error:
         return Finding(type_misfit(f"the input does not fit the handler's type: {error}"), held_back=True)
     return None

@@ -16,6 +16,7 @@ from weakref import ref
 from msgspec.structs import replace
 
 from flowfabric.codec import Undecodable, Unencodable, encode_result, encode_value, require_size
+from flowfabric.codec.untyped import reads_plain_values
 from flowfabric.contracts.executions import INPUT_MISFIT, CompleteExecutionArgs
 from flowfabric.contracts.journal import FORMAT_3, FORMAT_4
 from flowfabric.contracts.limits import PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX
@@ -140,6 +141,7 @@ class Invocation:
         # An asyncio task inherits the worker's mutable decimal context, which all runs would then share.
         decimal.setcontext(decimal.getcontext().copy())
         claim = leased.lease.claim
+        reads_plain_values.set(claim.has_earlier_rules)
         wanted = worker.store_logs if handler.store_logs is None else handler.store_logs
         stores_logs = not leased.hides_values if wanted is None else wanted
         leased.log_policy = worker.log_policy if stores_logs else None
@@ -488,7 +490,7 @@ def encoded_result(claim: ClaimedWork, result: Any, expected: Any) -> tuple[byte
     if type(result) is NextRound:
         return result.input_payload, result.payload_encoding or "json"
     try:
-        return encode_result(result, expected, claim.execution_id)
+        return encode_result(result, expected, claim.execution_id, has_other_readers=True)
     except (Undecodable, Unencodable) as error:
         encoded = encode_value(result)
         warn(

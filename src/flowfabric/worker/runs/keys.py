@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from flowfabric.codec import Undecodable
+from flowfabric.codec.untyped import reads_plain_values
 from flowfabric.contracts.executions import INPUT_MISFIT, JOURNAL_MISFIT, JOURNAL_REMEDY
 from flowfabric.contracts.journal import ListStepsArgs
 from flowfabric.contracts.locks import LockRequested, ReadLockArgs, RequestLockArgs
@@ -33,6 +34,7 @@ async def settle_keys(
     ``has_begun``, no constraint can reject the input.
     """
     claim = leased.lease.claim
+    reads_plain_values.set(claim.has_earlier_rules)  # Key functions get what the handler will get.
     fields: dict[str, Any] = {
         "execution_id": claim.execution_id,
         "fence": claim.fence,
