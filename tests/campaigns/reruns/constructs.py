@@ -7,6 +7,7 @@ constructs, and ``MS`` for some milliseconds. ``trial.py`` defines the other nam
 LEAVES = {
     "step": "return await step(at)",
     "step with a uuid": "return await step(at, noise=[str(uuid.uuid4()), time.time()], client=object())",
+    "untyped values": "return await task.step('load', lambda: ROW), await step(at)",
     "step that cleans up": "return await step(at, cleanup=True)",
     "step that starts a task": "return await task.step('library', lambda: asyncio.create_task(work(at)))",
     "step in a step": "return await task.step('outer', step, at)",
@@ -251,6 +252,7 @@ NODES = {
 
 PLAIN_LEAVES = {
     "step": "return step(at)",
+    "untyped values": "return task.step('load', lambda: ROW), step(at)",
     "step in a step": "return task.step('outer', step, at)",
     "except": """
         try:

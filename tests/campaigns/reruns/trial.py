@@ -33,6 +33,7 @@ from flowfabric.testing import simulate
 from flowfabric.testing.simulation.crashes import current_worker
 from tests.campaigns.reruns.reference import ASYNCIO, TrivialSyncTask, TrivialTask
 from tests.support.caches import cache_options
+from tests.support.untyped import ROW
 
 HOUR = 3_600
 STALLED_S = 45
@@ -444,6 +445,7 @@ class HandlerRun:
 
 LIBRARIES = {
     "__name__": __name__,
+    "ROW": ROW,
     **{one.__name__: one for one in (anyio, asyncio, random, subprocess, threading, time, uuid)},
     **{one.__name__: one for one in (Declined, ThreadPoolExecutor, as_completed)},
 }
