@@ -221,7 +221,8 @@ COMMON: Final = (
         variable="FF_RETENTION",
         rejects_empty=True,
         read=retention_ms,
-        default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d",
+        default_shown=f"{constants.DEFAULT_RETENTION_DAYS}d, or a longer "
+        "[declared period](deployment.md#declared-periods)",
         summary="how long to keep ended runs and flows, and the event log, such as `7d`, or `off`; "
         "[stored periods](deployment.md#retention) replace it",
     ),
@@ -230,7 +231,8 @@ COMMON: Final = (
         variable="FF_FAILED_RETENTION",
         rejects_empty=True,
         read=retention_ms,
-        default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d, or `FF_RETENTION` if that is set",
+        default_shown=f"{constants.DEFAULT_FAILED_RETENTION_DAYS}d or a longer declared period, "
+        "or `FF_RETENTION` if that is set",
         summary="how long to keep failed and expired runs and flows, such as `90d`, or `off`; stored periods "
         "replace it",
     ),

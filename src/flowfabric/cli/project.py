@@ -71,6 +71,7 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     from flowfabric.cli.settings import applied_settings
     from flowfabric.cli.verbs.worker import load_app
     from flowfabric.contracts.limits import SAFE_INTEGER_MAX
+    from flowfabric.core.records import ORDINARY_PERIOD
 
     with redirect_stdout(sys.stderr):
         name, more_lanes = project.find_app()
@@ -90,6 +91,8 @@ def applied_project(arguments: argparse.Namespace, project: Project | None) -> I
     variables = {}
     if app._has_retention:  # noqa: SLF001
         periods = {"FF_RETENTION": app._retention_ms, "FF_FAILED_RETENTION": app._failed_retention_ms}  # noqa: SLF001
+        if ORDINARY_PERIOD not in app._own_periods:  # noqa: SLF001
+            del periods["FF_RETENTION"]  # As a setting, the default would override the declared period.
         variables = {
             variable: "off" if ms in (None, SAFE_INTEGER_MAX) else f"{ms}ms"
             for variable, ms in periods.items()

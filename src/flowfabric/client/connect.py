@@ -10,9 +10,12 @@ import secrets
 from typing import TYPE_CHECKING, Final
 
 from flowfabric.contracts.keyring import ListWaitpointHmacKidsArgs, SeedWaitpointHmacSecretArgs
+from flowfabric.core.retention import RetentionPolicy
 from flowfabric.engine.duties import DutyRunner
+from flowfabric.engine.duties.loop import are_suspended
 from flowfabric.engine.duties.table import duties
 from flowfabric.engine.engine import Engine
+from flowfabric.engine.operations.retention_periods import PeriodSource, declare_periods
 from flowfabric.errors import StoreUnusable
 from flowfabric.settings import variable
 from flowfabric.stores.urls import is_server, store_for
@@ -118,8 +121,29 @@ async def seed_signing_key(engine: AnyEngine, hash_seed: int | None = None) -> N
         )
 
 
+async def declare_retention(
+    engine: AnyEngine, retention_ms: int | None, failed_retention_ms: int, own_periods: frozenset[str]
+) -> None:
+    """Lengthen the declared periods to an app's own, also if it runs no duties or stops at once.
+
+    A server's client declares nothing, because its periods are ignored. The engine stops if this raises.
+    """
+    if isinstance(engine, Engine) and not are_suspended():
+        policy = RetentionPolicy.of_settings(retention_ms, failed_retention_ms)
+        try:
+            await declare_periods(engine, PeriodSource(policy, own_periods))
+        except BaseException:
+            await engine.stop()
+            raise
+
+
 def duties_of(
-    engine: AnyEngine, *, reclaim_grace_ms: int, retention_ms: int | None, failed_retention_ms: int
+    engine: AnyEngine,
+    *,
+    reclaim_grace_ms: int,
+    retention_ms: int | None,
+    failed_retention_ms: int,
+    own_periods: frozenset[str],
 ) -> DutyRunner | None:
     """Create an engine's background duties without starting them.
 
@@ -128,6 +152,9 @@ def duties_of(
     if not isinstance(engine, Engine):
         return None
     configured = duties(
-        reclaim_grace_ms=reclaim_grace_ms, retention_ms=retention_ms, failed_retention_ms=failed_retention_ms
+        reclaim_grace_ms=reclaim_grace_ms,
+        retention_ms=retention_ms,
+        failed_retention_ms=failed_retention_ms,
+        own_periods=own_periods,
     )
     return DutyRunner(engine, configured)

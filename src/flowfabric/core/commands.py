@@ -348,6 +348,15 @@ class AdvanceWaitScanArgs(Command[bool]):
     cursor: ScannedRow | None
 
 
+class DeclareRetentionArgs(Command[Settled]):
+    """Record a process's own retention periods, which processes without settings then do not cut short."""
+
+    lengths_ms: dict[str, int]
+    """The length of each period that the process has a setting for, by the period's name."""
+    may_shorten: bool = False
+    """Whether a length also replaces a longer one."""
+
+
 class RetentionSettled(Outcome, tag="Settled"):
     """The result of a retention command.
 

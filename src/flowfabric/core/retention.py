@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from flowfabric.contracts.limits import (
     DAY_MS,
+    FAILED_RETENTION_MS,
     IDEMPOTENCY_WINDOW_MS,
     IDLE_FLOW_RETENTION_MS,
+    RETENTION_MS,
     SAFE_INTEGER_MAX,
 )
 from flowfabric.contracts.retention import Retention, RetentionPeriods
@@ -25,6 +27,8 @@ from flowfabric.core.records import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
     from flowfabric.contracts.retention import RetentionPeriod
     from flowfabric.core.records import Execution, Flow, FlowProgress
 
@@ -65,6 +69,19 @@ class RetentionPolicy(NamedTuple):
     def shortens(self, other: RetentionPolicy) -> bool:
         """Return whether either period is shorter than that of another policy."""
         return any(self.length_ms(one) < other.length_ms(one) for one in (ORDINARY_PERIOD, FAILED_PERIOD))
+
+    def lengthened(self, declared_ms: Mapping[str, int], own: Collection[str] = ()) -> RetentionPolicy:
+        """Return this policy with each period at least as long as declared, except those in ``own``."""
+        longer = {
+            period: length_ms
+            for period, length_ms in declared_ms.items()
+            if period not in own and length_ms > self.length_ms(period)
+        }
+        if not longer:
+            return self
+        return RetentionPolicy(
+            *(longer.get(period, self.length_ms(period)) for period in (ORDINARY_PERIOD, FAILED_PERIOD))
+        )
 
     def length_ms(self, period: str) -> int:
         if period == FAILED_PERIOD and self.failed_retention_ms is not None:
@@ -117,6 +134,8 @@ class RetentionPolicy(NamedTuple):
 
 KEEP_ALL: Final = RetentionPolicy(SAFE_INTEGER_MAX, SAFE_INTEGER_MAX)
 """The policy under which nothing is removed."""
+DEFAULT_POLICY: Final = RetentionPolicy(RETENTION_MS, FAILED_RETENTION_MS)
+"""The policy of a process without settings, while no periods are stored or declared."""
 
 
 def shown_period(period: RetentionPeriod) -> str:

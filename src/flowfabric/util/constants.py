@@ -50,6 +50,9 @@ DEFAULT_RESIDENT_RUNS = 1_000
 DEFAULT_RESIDENT_IDLE_S = 600
 DEFAULT_RETENTION_DAYS = 1
 DEFAULT_FAILED_RETENTION_DAYS = 30
+ORDINARY_PERIOD = ""
+FAILED_PERIOD = "failed"
+"""The names of the two retention periods, as they are stored."""
 DEFAULT_KEY_WINDOW_DAYS = 1
 """How long an idempotency key still deduplicates submissions after its execution has ended."""
 DEFAULT_HMAC_GRACE_MS = 86_400_000

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from flowfabric.cli import main
+from flowfabric.core.records import StoredPeriods
 from flowfabric.engine.duties.table import DUTIES, under_periods
 
 
@@ -29,7 +30,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     class DutyRunner:
         def __init__(self, engine: Any, duties: Any) -> None:
-            names.extend(duty.name for duty in duties if under_periods(duty, None))
+            names.extend(duty.name for duty in duties if under_periods(duty, StoredPeriods()))
 
         def start(self) -> None:
             return None

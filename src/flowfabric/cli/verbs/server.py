@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict
 
+from flowfabric.app import own_periods_of
 from flowfabric.cli.exits import OK, invalid_as_usage, needing_extra
 from flowfabric.cli.output import print_json, print_note, print_result
 from flowfabric.cli.session import password_of, run_until_stopped, stop_on_signals
@@ -53,7 +54,7 @@ def serve(arguments: Namespace) -> int:
     settings = settings_of(arguments)
     configure_logging(settings.log_format, settings.log_level)
     kept_ms, failed_ms = configured_retention_ms()
-    server_duties = duties(retention_ms=kept_ms, failed_retention_ms=failed_ms)
+    server_duties = duties(retention_ms=kept_ms, failed_retention_ms=failed_ms, own_periods=own_periods_of())
     return run_until_stopped(_serve(arguments, settings, server_duties))
 
 

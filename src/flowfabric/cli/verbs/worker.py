@@ -153,7 +153,11 @@ async def _serve(
     try:
         async with app:
             engine = app.engine if isinstance(app.engine, Engine) else None
-            own = duties(retention_ms=app._retention_ms, failed_retention_ms=app._failed_retention_ms)  # noqa: SLF001
+            own = duties(
+                retention_ms=app._retention_ms,  # noqa: SLF001
+                failed_retention_ms=app._failed_retention_ms,  # noqa: SLF001
+                own_periods=app._own_periods,  # noqa: SLF001
+            )
             with exposing(app.metrics, engine, own, listen):
                 finished = await _run_worker(app, settings, forced_exit, as_json=arguments.json)
         code = finished

@@ -9,13 +9,14 @@ import msgspec
 from flowfabric.contracts.retention import RetentionPeriods
 from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core.records.base import Record, spread_identity
+from flowfabric.util import constants
 
 FAILURES: Final = frozenset({TerminalOutcome.FAILED, TerminalOutcome.EXPIRED})
 """The outcomes to which the retention period for failures applies."""
 
 
-ORDINARY_PERIOD: Final = ""
-FAILED_PERIOD: Final = "failed"
+ORDINARY_PERIOD: Final = constants.ORDINARY_PERIOD
+FAILED_PERIOD: Final = constants.FAILED_PERIOD
 NO_PERIOD: Final = "date"
 """The period of a hold that ends at its own time, whatever the settings are."""
 
@@ -37,12 +38,14 @@ STORED_PERIODS_ID: Final = spread_identity("retention")
 
 
 class StoredPeriods(Record):
-    """The retention periods that replace every process's settings. A store has at most one such record."""
+    """The retention periods that operators have stored and processes have declared. A store has one."""
 
     KIND = "retention_periods"
 
     periods: RetentionPeriods | None = None
-    """None once they are unset. The record stays, so that a repeated request is still recognised."""
+    """The periods that replace every process's settings, or None while they are unset."""
+    declared_ms: dict[str, int] = {}
+    """The length of each period, by its name, that a process with a setting for it has last declared."""
 
     @property
     def identity(self) -> str:

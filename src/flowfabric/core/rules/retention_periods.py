@@ -1,8 +1,12 @@
-"""The retention periods in the store, which replace every process's own settings.
+"""The retention periods in the store.
+
+*Stored* periods replace every process's own settings. *Declared* periods only lengthen the defaults of a
+process that has no settings.
 
 Invariants:
 
 - Either both periods are stored, or neither.
+- Storing and declaring leave each other's periods as they are.
 - Changing them removes nothing, and writes no other record: a hold names its period, but not its length.
 """
 
@@ -17,6 +21,7 @@ from flowfabric.contracts.retention import (
     SetRetentionArgs,
     UnsetRetentionArgs,
 )
+from flowfabric.core.commands import DeclareRetentionArgs, Settled
 from flowfabric.core.records import STORED_PERIODS_ID, Key, StoredPeriods, key_for
 from flowfabric.core.registry import rule
 from flowfabric.core.retention import shown_periods
@@ -58,6 +63,29 @@ def unset_retention(work: Work, args: UnsetRetentionArgs) -> RetentionChanged:
     work.edit(record).periods = None
     log_action(work, "retention_unset", namespace="", old=shown_periods(old), reason=args.reason)
     return RetentionChanged(previous=old, stored=None)
+
+
+@rule(DeclareRetentionArgs, subject=_subject)
+def declare_retention(work: Work, args: DeclareRetentionArgs) -> Settled:
+    """Record a process's own periods, and leave those that it has no setting for."""
+    record = work.read(StoredPeriods, STORED_PERIODS_ID)
+    old = {} if record is None else record.declared_ms
+    if (new := declared_after(args, old)) == old:
+        return Settled(action="kept")
+    if record is None:
+        work.add(StoredPeriods(declared_ms=new))
+    else:
+        work.edit(record).declared_ms = new
+    return Settled(action="declared")
+
+
+def declared_after(args: DeclareRetentionArgs, declared_ms: dict[str, int]) -> dict[str, int]:
+    """Return the declared periods that a command would leave in the store."""
+    return declared_ms | {
+        period: length_ms
+        for period, length_ms in args.lengths_ms.items()
+        if args.may_shorten or length_ms > declared_ms.get(period, 0)
+    }
 
 
 def periods_after(args: SetRetentionArgs, stored: RetentionPeriods | None) -> RetentionPeriods:

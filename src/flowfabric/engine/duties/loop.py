@@ -58,6 +58,11 @@ def without_duties(*, until_exit: bool) -> Iterator[None]:
             _suspensions.remove(suspension)
 
 
+def are_suspended() -> bool:
+    """Return whether ``without_duties`` is in force."""
+    return bool(_suspensions)
+
+
 class DutyRunner:
     """Runs the duties of one engine until stopped."""
 
@@ -81,8 +86,8 @@ class DutyRunner:
             self._reads = scan_view(self._engine.store)
             self._tasks = [asyncio.create_task(self.rank.follow(self._reads), name="flowfabric rank")]
             if self._periods.own is not None:
-                self._engine.own_retention = self._periods.own.periods
-                following = self._periods.follow(self._reads, is_suspended=lambda: bool(_suspensions))
+                self._engine.own_retention = self._periods.own.given.periods
+                following = self._periods.follow(self._reads, is_suspended=are_suspended)
                 self._tasks.append(asyncio.create_task(following, name="flowfabric periods"))
             self._tasks += [
                 asyncio.create_task(self._run(duty), name=f"flowfabric {duty.name}") for duty in self.duties
@@ -139,7 +144,7 @@ class DutyRunner:
         """Process the due entries unless they are left to others, and return the milliseconds to pause."""
         engine, began = self._engine, time.perf_counter()
         watch, entries, locked = self._watches[duty.name], Counter[str](), set[str]()
-        if (current := under_periods(duty, self._periods.stored)) is None:
+        if (current := under_periods(duty, self._periods.record)) is None:
             watch.is_prompted, self._swept_at[duty.name] = False, time.monotonic()
             return duty.interval_ms
         watch.duty = duty = current

@@ -42,6 +42,7 @@ from flowfabric.engine.operations.wait_repairs import repair_waits
 from flowfabric.stores.base import split_tag
 
 if TYPE_CHECKING:
+    from flowfabric.core.records import StoredPeriods
     from flowfabric.engine.engine import Engine
     from flowfabric.stores.base import Store
 
@@ -97,7 +98,7 @@ class Duty(msgspec.Struct, frozen=True):
 
     Their names are the timer names that ``indexes.timers_of`` returns.
     """
-    own_periods: RetentionPolicy | None = None
+    own_periods: PeriodSource | None = None
     """For a retention duty, the process's own settings. Pass such a duty through ``under_periods``."""
 
     @property
@@ -207,6 +208,7 @@ def duties(
     reclaim_grace_ms: int = 0,
     retention_ms: int | None = RETENTION_MS,
     failed_retention_ms: int | None = None,
+    own_periods: frozenset[str] = frozenset(),
 ) -> tuple[Duty, ...]:
     """Return all background duties of an engine.
 
@@ -217,6 +219,8 @@ def duties(
             periods replace this one and the next.
         failed_retention_ms: how long failed or expired executions and flows are kept; None means
             ``retention_ms``.
+        own_periods: the names of the periods that a setting has chosen. The process declares these, and
+            other processes' declarations lengthen the rest.
     """
     due, expire = indexes.DUE_EXECUTION, partial(_each, ExpireExecutionArgs)
     timers = (
@@ -227,7 +231,7 @@ def duties(
         Duty("attempt_timeout", due, 2_000, expire(expire_reason=ExpireReason.ATTEMPT_TIMEOUT)),
         Duty("execution_deadline", due, 5_000, expire(expire_reason=ExpireReason.EXECUTION_DEADLINE)),
     )
-    return (_of_timers(timers), *_ALWAYS, *retention_duties(retention_ms, failed_retention_ms))
+    return (_of_timers(timers), *_ALWAYS, *retention_duties(retention_ms, failed_retention_ms, own_periods))
 
 
 def _of_timers(timers: tuple[Duty, ...]) -> Duty:
@@ -256,28 +260,32 @@ def with_intervals(all_duties: Iterable[Duty], intervals: Mapping[str, int | Non
     return tuple(chosen)
 
 
-def retention_duties(retention_ms: int | None, failed_retention_ms: int | None = None) -> tuple[Duty, ...]:
+def retention_duties(
+    retention_ms: int | None,
+    failed_retention_ms: int | None = None,
+    own_periods: frozenset[str] = frozenset(),
+) -> tuple[Duty, ...]:
     """Return the duties that delete executions, flows and events past their retention, oldest first."""
-    own = RetentionPolicy.of_settings(retention_ms, failed_retention_ms)
-    return tuple(_retention_duties(own, own).values())
+    policy = RetentionPolicy.of_settings(retention_ms, failed_retention_ms)
+    return tuple(_retention_duties(PeriodSource(policy, own_periods), policy).values())
 
 
-def under_periods(duty: Duty, stored: RetentionPolicy | None) -> Duty | None:
-    """Return a duty as it runs while these periods are stored, or None if retention is then off."""
+def under_periods(duty: Duty, record: StoredPeriods) -> Duty | None:
+    """Return a duty as it runs while the store has these periods, or None if retention is then off."""
     if duty.own_periods is None:
         return duty
-    if (stored or duty.own_periods) == KEEP_ALL:
+    if (policy := duty.own_periods.under(record)) == KEEP_ALL:
         return None
-    if stored is None:
+    if policy == duty.own_periods.given:
         return duty
-    current = _retention_duties(duty.own_periods, stored)[duty.name]
+    current = _retention_duties(duty.own_periods, policy)[duty.name]
     return replace(current, interval_ms=duty.interval_ms, is_hastened=duty.is_hastened)
 
 
 @lru_cache(maxsize=8)
-def _retention_duties(own: RetentionPolicy, policy: RetentionPolicy) -> Mapping[str, Duty]:
+def _retention_duties(source: PeriodSource, policy: RetentionPolicy) -> Mapping[str, Duty]:
     """Return the retention duties by name, scheduled by ``policy``. Each removal reads the periods again."""
-    source, retention_ms = PeriodSource(own), policy.retention_ms
+    retention_ms = policy.retention_ms
 
     def sweeping(name: str, index: str, **fields: Any) -> Duty:
         command = partial(trim_command, index, policy)
@@ -309,7 +317,7 @@ def _retention_duties(own: RetentionPolicy, policy: RetentionPolicy) -> Mapping[
             first=partial(first_to_trim, retention_ms=retention_ms),
         ),
     )
-    return {duty.name: replace(duty, own_periods=own) for duty in all_duties}
+    return {duty.name: replace(duty, own_periods=source) for duty in all_duties}
 
 
 DUTIES: Final = duties()

@@ -61,7 +61,8 @@ async def trim_retention(engine: Context, args: TrimRetentionArgs, envelope: Env
             "to one namespace."
         )
     names_no_period = policy_of(args) == (RETENTION_MS, None)
-    source = PeriodSource(policy_of(args), prefers_stored=args.prefers_stored or names_no_period)
+    own = frozenset(() if names_no_period else (ORDINARY_PERIOD, FAILED_PERIOD))
+    source = PeriodSource(policy_of(args), own, prefers_stored=args.prefers_stored or names_no_period)
     policy = await source.read(engine.store)
     # Write the operator log entry first, because deletion takes many commits and could be interrupted by a
     # crash.

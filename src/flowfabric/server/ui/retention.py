@@ -25,8 +25,8 @@ async def retention_sentence(request: PageRequest) -> str:
         return ""
     if status.stored is not None:
         periods, source = status.stored, ""
-    elif status.settings:
-        policies = list(map(RetentionPolicy.of, status.settings))
+    elif settings := status.settings or list(filter(None, [status.declared])):
+        policies = list(map(RetentionPolicy.of, settings))
         failed_ms = min(policy.length_ms(FAILED_PERIOD) for policy in policies)
         periods = RetentionPolicy(min(policy.retention_ms for policy in policies), failed_ms).periods
         source = ", unless another process has a shorter setting"

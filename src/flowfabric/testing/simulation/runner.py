@@ -31,6 +31,7 @@ from flowfabric.engine.engine import CoreHandler, Engine
 from flowfabric.engine.event_loop import BaseEngine
 from flowfabric.engine.notifications.topics import claimable_topic
 from flowfabric.engine.operations.lists import load_records
+from flowfabric.engine.operations.retention_periods import declare_periods
 from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.stores.urls import store_for
 from flowfabric.task.process_setup import preparing
@@ -369,6 +370,8 @@ class Simulation:
         duty_loop = app._scanners_of(self.engine)
         assert duty_loop is not None
         self._timers = Timers(self.engine, duty_loop.duties)
+        if (own := duty_loop._periods.own) is not None:
+            await declare_periods(self.engine, own, may_shorten=True)
 
     async def _engines_for(self, app: FlowFabric) -> tuple[Engine, AnyEngine, AnyEngine]:
         """Return the engine with an app's codecs and layers, followed by the engines of ``_connect``.

@@ -19,13 +19,14 @@ from flowfabric.contracts.retention import (
     UnsetRetentionArgs,
 )
 from flowfabric.core.commands import (
+    DeclareRetentionArgs,
     LogActArgs,
     RemoveExecutionArgs,
     RemoveFlowArgs,
     TrimExecutionArgs,
     TrimFlowArgs,
 )
-from flowfabric.core.records import Execution, Flow, FlowProgress, key_for
+from flowfabric.core.records import FAILED_PERIOD, ORDINARY_PERIOD, Execution, Flow, FlowProgress, key_for
 from flowfabric.core.rules.retention import policy_of
 from flowfabric.stores.base import is_owned
 from tests.kit.model.draw import TERMINAL, Draw, generator
@@ -59,6 +60,13 @@ def set_retention(draw: Draw) -> SetRetentionArgs:
 def unset_retention(draw: Draw) -> UnsetRetentionArgs:
     """Remove the stored periods, whether or not there are any."""
     return UnsetRetentionArgs()
+
+
+@generator(DeclareRetentionArgs, unbounded=True)
+def declare_retention(draw: Draw) -> DeclareRetentionArgs:
+    """Declare one period, as a process with a setting does."""
+    lengths_ms = {draw.pick((ORDINARY_PERIOD, FAILED_PERIOD)): draw.pick((0, 2 * RETENTION_MS))}
+    return DeclareRetentionArgs(lengths_ms=lengths_ms, may_shorten=draw.chance(0.5))
 
 
 @generator(ReadRetentionArgs, unbounded=True)
