@@ -329,7 +329,7 @@ SERVER: Final = (
         variable="FF_INSECURE",
         default=False,
         read=switch,
-        summary="accept connections from other machines even if no API token is configured",
+        summary="without API tokens, give other machines full access, also through a proxy",
         has_flag=True,
     ),
     Setting(

@@ -10,6 +10,7 @@ from starlette.routing import WebSocketRoute
 
 from flowfabric.errors import InvalidInput
 from flowfabric.server import Role, ServerOptions, Service, entry_for, make_app
+from flowfabric.server.routes import ROUTES
 from flowfabric.server.settings import read_settings
 from tests.server.conftest import CREATION
 
@@ -27,7 +28,12 @@ def client_of(app, base_url="http://127.0.0.1"):
         ({}, "localhost:1 LOCALHOST. a.localhost 10.1.2.3:80 [::1]:9090", "flows localhost.test a@localhost"),
         ({"FF_ALLOWED_HOSTS": "Flows.test:80, *.b.test"}, "flows.test:9090 a.b.test", "a.flows.test ab.test"),
         ({"FF_ALLOWED_HOSTS": "*"}, "other.test", ""),
-        ({"FF_PUBLIC_URL": "https://flows.test"}, "flows.test", "other.test"),
+        ({"FF_PUBLIC_URL": "https://flows.test"}, "localhost", "flows.test other.test"),
+        ({"FF_PUBLIC_URL": "https://flows.test", "FF_INSECURE": "on"}, "flows.test", "other.test"),
+        ({"FF_PUBLIC_URL": "http://10.1.2.3:9090"}, "127.0.0.1", "10.1.2.3:9090"),
+        ({"FF_PUBLIC_URL": "http://127.0.0.1:9090"}, "127.0.0.1:9090", ""),
+        ({"FF_PUBLIC_URL": "http://[::1]:9090"}, "[::1]:9090", ""),
+        ({"FF_PUBLIC_URL": "http://flows.localhost"}, "flows.localhost", ""),
         ({"FF_LISTEN_ADDR": "me.test:1", "FF_INSECURE": "on"}, "me.test flowfabric:9090", "other.test"),
         ({"FF_API_TOKEN": "t"}, "other.test", ""),
     ],
@@ -37,6 +43,45 @@ async def test_a_server_knows_its_names(engine, environment, own, foreign) -> No
         for host in (*own.split(), *foreign.split()):
             answer = await client.get("/v1/server", headers={"Host": host, "Authorization": "Bearer t"})
             assert answer.status_code == (200 if host in own.split() else 403), host
+
+
+@pytest.mark.central
+@pytest.mark.parametrize("headers", [{"Host": "Flows.Test.:443"}, {"X-Forwarded-For": "192.0.2.7"}])
+@pytest.mark.parametrize("mount", ["", "/flows"])
+async def test_a_visitor_reaches_only_answer_links_and_probes(engine, headers, mount) -> None:
+    app = make_app(Service(engine, ServerOptions(public_url="https://flows.test", metrics=True)))
+    app.add_route("/w/mine", lambda request: None)
+    (parent := FastAPI(openapi_url=None)).mount(mount, app)
+    others = [("GET", path) for path in ("/", "/ui/", "/ui/inbox", "/w/mine", "/w/%2e%2e/v1/server")]
+    reached, last_event = set(), await engine.store.last_event()
+    async with client_of(parent) as client:
+        for method, path in (*((route.method, route.path) for route in ROUTES), *others):
+            answer = await client.request(method, mount + re.sub(r"{\w+}", "x", path), headers=headers)
+            if answer.status_code != 403 or "--insecure" not in answer.text:
+                reached.add(path)
+    links = {"/w/", "/w/answer.js", "/w/answer.css", "/w/question", "/w/answer"}
+    assert reached == {"/healthz", "/readyz", *links}
+    assert await engine.store.last_event() == last_event
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "Forwarded",
+        "Via",
+        "X-Forwarded-Proto",
+        "X-Forwarded-Prefix",
+        "X-Original-URI",
+        "X-Real-IP",
+        "CF-Connecting-IP",
+    ],
+)
+async def test_a_forwarded_request_needs_a_token_or_insecure(engine, name) -> None:
+    for environment, status in ({}, 403), ({"FF_INSECURE": "on"}, 200), ({"FF_API_TOKEN": "t"}, 200):
+        service = Service(engine, read_settings({}, environment, None).options)
+        async with client_of(make_app(service)) as client:
+            answer = await client.get("/v1/server", headers={name: "x", "Authorization": "Bearer t"})
+        assert answer.status_code == status
 
 
 @pytest.mark.parametrize("name", ["https://flows.test", "flows.test/ui", "a*.test"])
@@ -148,5 +193,6 @@ async def test_the_page_works_under_a_prefix(engine, prefix, how) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["//other.test", "https://other.test", "/../v1", "/\\other.test", "/a;b"])
-async def test_a_forwarded_prefix_leads_nowhere_else(client, prefix) -> None:
-    assert (await client.get("/", headers={"X-Forwarded-Prefix": prefix})).headers["location"] == "/ui/"
+async def test_a_forwarded_prefix_leads_nowhere_else(engine, prefix) -> None:
+    async with client_of(make_app(Service(engine, ServerOptions(tokens=TOKENS)))) as client:
+        assert (await client.get("/", headers={"X-Forwarded-Prefix": prefix})).headers["location"] == "/ui/"

@@ -177,7 +177,7 @@ async def test_two_tokens_are_none(tmp_path) -> None:
 async def test_forwarding_headers_are_not_trusted() -> None:
     heads = b"X-Forwarded-For: 10.0.0.1\r\nX-Forwarded-Proto: https\r\nX-HTTP-Method-Override: POST\r\n"
     request = b"GET /v1/flows HTTP/1.1\r\nHost: evil.localhost\r\nConnection: close\r\n" + heads + b"\r\n"
-    async with serving() as (_, port):
+    async with serving(FF_INSECURE="on") as (_, port):
         answer = await exchange(port, request)
     assert statuses(answer) == [405]
     assert b"evil" not in answer

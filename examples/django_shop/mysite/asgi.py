@@ -45,7 +45,9 @@ async def flows(scope, receive, send):
 async def lifespan(app):
     client = FlowFabric(ff.url, namespace=ff.namespace)
     await client.start(scanners=False)  # the worker runs the background duties
-    service = Service(client.engine, ServerOptions(allowed_hosts=tuple(settings.ALLOWED_HOSTS)))
+    # `flows` checks every request, so the page may also answer those that come through a proxy.
+    options = ServerOptions(allowed_hosts=tuple(settings.ALLOWED_HOSTS), insecure=True)
+    service = Service(client.engine, options)
     try:
         yield {"page": make_app(service)}
     finally:

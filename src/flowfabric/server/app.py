@@ -21,6 +21,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.websockets import WebSocketClose
 
+from flowfabric.client.links import PAGE as ANSWER_LINKS
 from flowfabric.contracts.schema import Form
 from flowfabric.errors import Unauthorized
 from flowfabric.server.auth import ANYONE, NOBODY, Grant
@@ -155,6 +156,8 @@ class AccessMiddleware:
         try:
             if not service.tokens and (row is None or not row.is_probe):
                 service.site.require_own(scope, headers)
+                if row is None or not row.path.startswith(ANSWER_LINKS):
+                    service.site.require_direct(headers)
             if is_http and path in ("/", "/ui"):
                 return RedirectResponse(f"{quote(scope.get('root_path', '').rstrip('/'))}/ui/", 303)
             if is_http and path.startswith("/ui/"):

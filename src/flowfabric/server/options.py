@@ -20,9 +20,10 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     proxy: SignInProxy | None = None
     """The proxy that signs users in. It needs ``users``."""
     insecure: bool = False
-    """Whether other machines may connect to the server even though it has no API tokens.
+    """Whether a server without API tokens gives other machines full access, also through a proxy.
 
-    If true, every response has a warning header.
+    If false, a forwarded request, or one for the host of ``public_url``, reaches only answer links and health
+    checks. If true, every response has a warning header.
     """
     cors_origins: tuple[str, ...] = ()
     """The origins whose web pages may call the server (CORS). By default, no other origin may call it."""

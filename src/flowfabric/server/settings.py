@@ -83,8 +83,9 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
     host = host.strip("[]")
     if not is_loopback(host):
         values["allowed_hosts"] += (host,)
-    insecure = not (tokens or users or values["proxy"] or is_loopback(host))
-    if insecure and not values["insecure"]:
+    is_open = not (tokens or users or values["proxy"])
+    insecure = is_open and values["insecure"]
+    if is_open and not (insecure or is_loopback(host)):
         raise InvalidInput(
             field="listen",
             value=values["listen"],

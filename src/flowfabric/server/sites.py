@@ -2,7 +2,8 @@
 
 If a server has no tokens, any client that can reach it over the network has full access, including every web
 page that is open in a local browser. Such a server therefore accepts only its own host names, which prevents
-DNS rebinding, and only its own origin, which prevents cross-site requests.
+DNS rebinding, and only its own origin, which prevents cross-site requests. A proxy or a tunnel makes
+it reachable from other machines, so requests that show one get only answer links and health checks.
 The origin is also checked for users whom a proxy signs in, because their browsers send the proxy's cookie by
 themselves.
 """
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlsplit
 
 from flowfabric.errors import Unauthorized
+from flowfabric.util.addresses import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,6 +29,14 @@ if TYPE_CHECKING:
 
 _AUTHORITY: Final = re.compile(r"(?:\[(?P<address>[^\]]+)\]|(?P<name>[^:/@\s]+?)\.?)(?::[0-9]*)?")
 _PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
+_FORWARDING_PREFIXES: Final = (b"x-forwarded", b"x-original-")
+_FORWARDING_HEADERS: Final = frozenset(
+    {
+        *(b"forwarded", b"forwarded-for", b"via", b"cdn-loop"),
+        *(b"x-real-ip", b"x-client-ip", b"x-cluster-client-ip", b"x-envoy-external-address"),
+        *(b"client-ip", b"true-client-ip", b"cf-connecting-ip", b"fastly-client-ip", b"fly-client-ip"),
+    }
+)
 _OWN_SEGMENTS: Final = ("/ui", "/v1", "/w")
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
@@ -38,6 +48,8 @@ class Site:
         public = urlsplit(options.public_url or "")
         names = ("localhost", "*.localhost", socket.gethostname(), public.hostname, *options.allowed_hosts)
         self._names = frozenset(host_name(name) for name in names if name)
+        name = (public.hostname or "localhost").removesuffix(".")
+        self._public_name = None if is_loopback(name) or name.endswith(".localhost") else name
         self._is_exposed = options.insecure
         self._has_sign_in_proxy = options.proxy is not None
         self._origin = f"{public.scheme}://{public.netloc.lower()}".removesuffix(
@@ -67,6 +79,31 @@ class Site:
                 "This server has no tokens, so it rejects requests from other origins. "
                 "Add the page's origin to FF_CORS_ORIGINS."
             )
+
+    def require_direct(self, headers: Mapping[bytes, bytes]) -> None:
+        """Reject a request that was forwarded or is for the public host, unless the server is ``insecure``.
+
+        Raises:
+            Unauthorized: the request may come from another machine. The message says what shows that.
+        """
+        if self._is_exposed:
+            return
+        forwarding = [
+            name for name in headers if name in _FORWARDING_HEADERS or name.startswith(_FORWARDING_PREFIXES)
+        ]
+        if forwarding:
+            requests = f"a forwarded request (header {forwarding[0][:100].decode('latin-1')})"
+        elif (
+            self._public_name and host_name(headers.get(b"host", b"").decode("latin-1")) == self._public_name
+        ):
+            requests = "a request for its public host"
+        else:
+            return
+        raise Unauthorized(
+            f"This server has no tokens, so {requests} reaches only answer links and health checks. "
+            "Configure API tokens. If something else keeps strangers out, pass --insecure "
+            "(FF_INSECURE, or insecure in ServerOptions)."
+        )
 
     def require_named_origin(self, scope: Scope, headers: Mapping[bytes, bytes]) -> None:
         """Reject a request from a page of another origin, unless that origin is allowed by its name.
