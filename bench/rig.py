@@ -55,7 +55,7 @@ class StoreSetup(NamedTuple):
         durability = {
             "postgres": "synchronous_commit on" + (f", {self.flush_ms} ms a flush" if self.flush_ms else ""),
             "sqlite": "synchronous FULL",
-            "valkey": f"appendfsync {self.appendfsync}",
+            "valkey": f"appendfsync {self.appendfsync} ({'D2' if self.appendfsync == 'always' else 'D1'})",
         }
         return f"{self.kind}, {durability[self.kind]}" + (", behind the relay" if self.is_remote else "")
 
@@ -147,7 +147,9 @@ class Rig:
         options = dict(parse_qsl(urlsplit(self.url).query))
         target = options["socket"] if kind == "valkey" else f"{options['host']}/.s.PGSQL.{options['port']}"
         address = f"127.0.0.1:{int(_read_line(self._spawn(sys.executable, 'bench.relay', target)))}"
-        return f"valkey://{address}/0" if kind == "valkey" else f"postgresql://postgres@{address}/postgres"
+        if kind == "valkey":
+            return f"valkey://{address}/0?durability={options['durability']}"
+        return f"postgresql://postgres@{address}/postgres"
 
     def _spawn(self, python: str, module: str, *arguments: str) -> subprocess.Popen[str]:
         child = subprocess.Popen(

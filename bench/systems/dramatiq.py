@@ -10,7 +10,7 @@ class System:
     """20 threads, default middleware; keeps the result."""
 
     def __init__(self, url):
-        url = "unix://" + url.partition("socket=")[2]
+        url = "unix://" + url.partition("socket=")[2].partition("&")[0]
         self.broker = RedisBroker(url=url)
         self.broker.add_middleware(Results(backend=RedisBackend(url=url)))
         self.job = dramatiq.actor(handle, broker=self.broker, store_results=True)

@@ -14,7 +14,7 @@ class System:
     """20 tasks, streams with acknowledgements; keeps the result."""
 
     def __init__(self, url):
-        url = "unix://" + url.partition("socket=")[2]
+        url = "unix://" + url.partition("socket=")[2].partition("&")[0]
         self.broker = RedisStreamBroker(url).with_result_backend(RedisAsyncResultBackend(url))
         self.job = self.broker.register_task(job, "job")
 

@@ -2,7 +2,7 @@
 
 Each test process has a server of its own, made when it is first asked for. It listens on a Unix
 socket only and ends with its parent. It keeps its log in memory that the kernel writes, so it attests
-level D1.
+level D1. Its URLs and stores accept that level, unless they are given ``durability=None``.
 """
 
 import ctypes
@@ -29,6 +29,7 @@ from tests.support.servers import CannotStart, shared
 START_TIMEOUT_S = 90
 """For a machine that many share. The time limit of a test is a little more."""
 QUICK = {"appendonly": "yes", "appendfsync": "no", "save": "", "repl-diskless-sync-delay": "0"}
+ACCEPTED: dict[str, Any] = {"durability": "D1"}
 PROGRAM_VARIABLE = "TEST_VALKEY"
 """Names a ``valkey-server`` or ``redis-server`` program to test instead of the wheel's."""
 SLOTS = 16_384
@@ -204,15 +205,14 @@ class Server:
         self.stop(signal.SIGKILL)
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def url(self, **options: str | int) -> str:
+    def url(self, **options: str | int | None) -> str:
         """The URL of this server."""
-        given = "".join(f"&{name}={value}" for name, value in options.items())
-        return f"valkey:///0?socket={self.socket}{given}"
+        return f"valkey:///0?socket={self.socket}{_query(options)}"
 
     def store(self, place: Path | str, **options: Any) -> ValkeyStore:
         """An unopened store below a prefix that belongs to this place, such as a test's own folder."""
         defaults: dict[str, Any] = {"socket": self.socket, "prefix": prefix_of(place), "timeout_ms": 20_000}
-        return ValkeyStore(Settings(**(defaults | options)))
+        return ValkeyStore(Settings(**(ACCEPTED | defaults | options)))
 
 
 class Sentinel(Server):
@@ -409,11 +409,10 @@ class Cluster:
         for one in self.servers:
             one.remove()
 
-    def url(self, **options: str | int) -> str:
+    def url(self, **options: str | int | None) -> str:
         """The URL of this cluster."""
         seeds = ",".join(f"127.0.0.1:{port}" for port in self.ports[1:])
-        given = "".join(f"&{name}={value}" for name, value in options.items())
-        return f"valkey+cluster://127.0.0.1:{self.ports[0]}?seeds={seeds}{given}"
+        return f"valkey+cluster://127.0.0.1:{self.ports[0]}?seeds={seeds}{_query(options)}"
 
     def store(self, place: Path | str, **options: Any) -> ValkeyStore:
         """An unopened store below a prefix that belongs to this place."""
@@ -425,7 +424,7 @@ class Cluster:
             "prefix": prefix_of(place),
             "timeout_ms": 20_000,
         }
-        return ValkeyStore(Settings(**(defaults | options)))
+        return ValkeyStore(Settings(**(ACCEPTED | defaults | options)))
 
 
 @shared
@@ -454,6 +453,10 @@ def shipped_users() -> str:
 def prefix_of(place: Path | str) -> str:
     """A prefix that no other place has."""
     return f"test_{hashlib.sha256(str(place).encode()).hexdigest()[:16]}"
+
+
+def _query(options: dict[str, Any]) -> str:
+    return "".join(f"&{name}={value}" for name, value in (ACCEPTED | options).items() if value is not None)
 
 
 def _option(name: str, value: str) -> list[str]:

@@ -14,7 +14,7 @@ class System:
     """Celery's worker; acknowledges early, keeps nothing."""
 
     def __init__(self, url):
-        self.url = app.conf.broker_url = "redis+socket://" + url.partition("socket=")[2]
+        self.url = app.conf.broker_url = "redis+socket://" + url.partition("socket=")[2].partition("&")[0]
 
     async def prepare(self, pool):
         self.pool = pool

@@ -20,7 +20,7 @@ Valkey, ``valkey://user:password@host:6379/0``, and Redis, with ``redis`` for ``
 - ``valkeys://`` uses TLS. ``?ca_file=`` sets a private certificate authority, and
   ``?cert_file=&key_file=`` a client certificate.
 - ``?prefix=name`` separates stores that share a database.
-- ``?durability=D2`` requires more than the default level, D1.
+- ``?durability=D1`` accepts a server without ``appendfsync always`` for a new store.
 - ``?replicas=1`` waits for a replica after every commit.
 - ``valkey+cluster://host:6379`` connects to a cluster through any node; ``?seeds=other:6379`` adds nodes.
 - ``valkey+sentinel://user:password@host:26379/0?primary=name`` finds the named primary through Sentinel.

@@ -164,7 +164,7 @@ class Deployment:
         if self.store == "valkey":
             self.store_server = valkey.Server()
             self.store_url = self.store_server.url()
-            return f"valkey://127.0.0.1:{port}/0", "", self.store_server.socket
+            return f"valkey://127.0.0.1:{port}/0?durability=D1", "", self.store_server.socket
         path = ledger.run_folder() / "store.db"
         self.store_url = f"sqlite:///{path}"
         return self.store_url, str(path), None

@@ -98,7 +98,7 @@ def test_a_process_ends_in_the_middle_of_an_order_when_its_parent_has_gone() -> 
 @pytest.mark.slow
 def test_the_relay_passes_data_and_the_end_of_a_connection_both_ways() -> None:
     with open_rig("none", StoreSetup("valkey", is_remote=True)) as rig:
-        port = int(rig.url.removesuffix("/0").rpartition(":")[2])
+        port = int(rig.url.partition("/0?")[0].rpartition(":")[2])
         with (
             socket.create_connection(("127.0.0.1", port)) as connection,
             connection.makefile("rb") as replies,

@@ -19,10 +19,10 @@ from flowfabric.stores.valkey import library as library_module
 from flowfabric.stores.valkey.client import Client
 from flowfabric.stores.valkey.errors import connection_error, server_error
 from flowfabric.stores.valkey.library import library
-from flowfabric.stores.valkey.preflight import attest, warn_of_risks
+from flowfabric.stores.valkey.preflight import attest, store_format, warn_of_risks
 from tests.stores.builders import counter, creation, record_of, version_of
 from tests.support.ports import free_port
-from tests.support.valkey import Server, is_redis, server
+from tests.support.valkey import Server, cluster, is_redis, server
 
 
 async def refused(store: ValkeyStore, error: type[Exception], words: str) -> None:
@@ -76,7 +76,33 @@ class TestDurability:
     @pytest.mark.server
     async def test_memory_alone_is_refused_by_default(self, spare: Server, tmp_path: Path) -> None:
         spare.configure("appendonly", "no")
-        await refused(spare.store(tmp_path), errors.StoreUnusable, "level D0, but D1 is required")
+        store = spare.store(tmp_path, durability=None)
+        await refused(store, errors.StoreUnusable, "level D0, but D2 is required")
+
+    @pytest.mark.server
+    @pytest.mark.parametrize("servers", [server, cluster])
+    async def test_a_new_store_needs_d2_or_the_lower_level_in_its_url_and_an_existing_one_opens(
+        self, servers: Callable[[], Any], tmp_path: Path
+    ) -> None:
+        unstated = servers().store(tmp_path, durability=None)
+        await refused(unstated, errors.StoreUnusable, r"Set `appendfsync always`, or add \?durability=D1 ")
+        assert await store_format(unstated.settings) is None
+        for store in servers().store(tmp_path, durability="D1"), unstated:
+            assert (await store.open()).level == "D1"
+            await store.close()
+
+    @pytest.mark.server
+    async def test_one_refusal_names_all_that_a_server_lacks(self, spare: Server, tmp_path: Path) -> None:
+        spare.configure("appendonly", "no")
+        spare.configure("no-appendfsync-on-rewrite", "yes")
+        spare.configure("maxmemory-policy", "allkeys-lru")
+        store = spare.store(tmp_path, durability=None)
+        with pytest.raises(errors.StoreUnusable, match=r"\?durability=D0") as refusal:
+            await store.open()
+        for name, value in re.findall(r"`(\S+) (\S+)`", str(refusal.value)):
+            spare.configure(name, value)
+        assert (await store.open()).level == "D2"
+        await store.close()
 
     @pytest.mark.server
     async def test_a_server_that_evicts_is_refused_even_at_the_lowest_level(
@@ -115,7 +141,11 @@ class TestHiddenConfig:
         self, hiding: Callable[..., Server]
     ) -> None:
         made = hiding()
-        await refused(store_for(made.url()), errors.StoreUnusable, r"CONFIG GET, or state .*durability=D1")
+        await refused(
+            store_for(made.url(durability=None)),
+            errors.StoreUnusable,
+            r"CONFIG GET, or state .*durability=D1",
+        )
         for level in ("D0", "D1", "D2"):
             store = store_for(made.url(durability=level, prefix=level.lower()))
             durability = await store.open()

@@ -39,7 +39,7 @@ def sentinel(primary):
 
 def url_of(first, *others, query="primary=main&sentinel_password=sentinel-word"):
     seeds = ",".join(f"127.0.0.1:{port}" for port in others)
-    return f"valkey+sentinel://:data-word@127.0.0.1:{first}/1?{query}&seeds={seeds}"
+    return f"valkey+sentinel://:data-word@127.0.0.1:{first}/1?{query}&durability=D1&seeds={seeds}"
 
 
 async def test_the_primary_is_found_although_the_first_sentinel_is_down(sentinel, primary):

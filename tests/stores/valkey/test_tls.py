@@ -87,7 +87,7 @@ def ca_file(authority: trustme.CA, tmp_path: Path) -> str:
 
 def store_at(terminator: Terminator, place: Path, **options: Any) -> ValkeyStore:
     settings: dict[str, Any] = {"host": "127.0.0.1", "port": terminator.port, "tls": True}
-    settings["prefix"] = prefix_of(place)
+    settings |= {"prefix": prefix_of(place), "durability": "D1"}
     return ValkeyStore(Settings(**settings | options))
 
 

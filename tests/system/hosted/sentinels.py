@@ -39,7 +39,7 @@ class Group:
         first, *others = (f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
         return (
             f"valkey+sentinel://:data-word@{first}/0?primary=main&seeds={','.join(others)}"
-            f"&sentinel_password=sentinel-word{options}"
+            f"&sentinel_password=sentinel-word&durability=D1{options}"
         )
 
     async def until_promoted(self):

@@ -242,7 +242,7 @@ def test_a_killed_worker_leaves_no_process_and_another_continues_its_run(scene, 
         scene.variables["FF_URL"] = f"{request.getfixturevalue('postgres_url')}?durability=D1"
     elif store == "valkey":
         request.addfinalizer((database := valkey.Server()).remove)
-        scene.variables["FF_URL"] = f"valkey://127.0.0.1:{database.listen()}/0"
+        scene.variables["FF_URL"] = f"valkey://127.0.0.1:{database.listen()}/0?durability=D1"
     execution_id = scene.flowfabric("submit", "gated", "--text", "gate")
     first = scene.start("flowfabric", "worker", "jobs:ff")
     block_until(

@@ -41,7 +41,9 @@ if TYPE_CHECKING:
 
     from flowfabric.stores.valkey.settings import Settings
 
-DEFAULT_LEVEL: Final = "D1"
+NEW_STORE_LEVEL: Final = "D2"
+EXISTING_STORE_LEVEL: Final = "D1"
+"""The levels that are required if the URL states none. A refusal must not cut off runs that are stored."""
 HIDDEN: Final = "hidden"
 """The placeholder value for a setting that the server does not reveal."""
 PATCHED: Final = ((8, 0, 8), (8, 1, 7), (9, 0, 4), (9, 1, 2))
@@ -57,10 +59,19 @@ _CONFIG_FIELDS: Final = (
     "maxmemory",
     "maxmemory-policy",
 )
+_LEVEL_SETTINGS: Final = {
+    "D1": {"appendonly": "yes"},
+    "D2": {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"},
+}
+_LOSSES: Final = {"D0": "a restart of the server loses runs", "D1": "a power failure loses recent commits"}
 
 
-async def attest(client: Client, required_level: str) -> Durability:
+async def attest(client: Client, required_level: str | None) -> Durability:
     """Read the settings of every primary and return the lowest durability level among them.
+
+    Args:
+        client: the connection to the servers.
+        required_level: the lowest acceptable level. None means D2 for a new store, and else D1.
 
     Raises:
         StoreUnusable: a server is of another kind, is too old, evicts keys, has too few replicas, or provides
@@ -71,17 +82,19 @@ async def attest(client: Client, required_level: str) -> Durability:
     stated = client.settings.durability
     servers = await _read_settings(client)
     for label, fields in servers:
-        _require_supported(label, fields, client.settings)
-    label, lowest = min(servers, key=lambda server: _level_of(server[1], stated))
+        _require_primary(label, fields, client.settings)
+    lowest = min((fields for _, fields in servers), key=lambda fields: _level_of(fields, stated))
     level = _level_of(lowest, stated)
-    if level < required_level:
-        raise errors.StoreUnusable(
-            f"{label} gives durability level {level}, but {required_level} is required "
-            f"(appendonly={lowest['appendonly']}, appendfsync={lowest['appendfsync']}, "
-            f"no-appendfsync-on-rewrite={lowest['no-appendfsync-on-rewrite']}). D1 needs `appendonly yes`; "
-            "D2 also needs `appendfsync always` and `no-appendfsync-on-rewrite no`. Change these "
-            f"settings, or accept the lower level with ?durability={level}."
-        )
+    if required_level is None:
+        is_existing = level < NEW_STORE_LEVEL and await _read_layout(client) is not None
+        required_level = EXISTING_STORE_LEVEL if is_existing else NEW_STORE_LEVEL
+    problems = [
+        f"{label} {problem}"
+        for label, fields in servers
+        for problem in _problems(fields, client.settings, required_level, level)
+    ]
+    if problems:
+        raise errors.StoreUnusable(" ".join(problems))
     settings = {name: lowest[name] for name in (*_INFO_FIELDS, *_CONFIG_FIELDS)}
     if not lowest["valkey_version"]:
         settings["redis_version"] = lowest["redis_version"]
@@ -137,7 +150,7 @@ async def _read_settings(client: Client) -> list[tuple[str, dict[str, str]]]:
     return servers
 
 
-def _require_supported(label: str, fields: dict[str, str], settings: Settings) -> None:
+def _require_primary(label: str, fields: dict[str, str], settings: Settings) -> None:
     require_kind(label, fields, msgspec.structs.replace(settings, primary=None))
     if fields["server_mode"] == "cluster" and not settings.cluster:
         raise errors.StoreUnusable(
@@ -146,22 +159,43 @@ def _require_supported(label: str, fields: dict[str, str], settings: Settings) -
         )
     if fields["role"] != "master":
         raise errors.StoreUnreachable(f"{label} is read-only: it is a replica. Connect to the primary.")
-    if int(fields["connected_slaves"] or 0) < settings.replicas:
-        raise errors.StoreUnusable(
-            f"{label} has {fields['connected_slaves']} replicas, but commits must wait for "
-            f"{settings.replicas}. Connect more replicas, or lower ?replicas= in the URL."
+
+
+def _problems(
+    fields: dict[str, str], settings: Settings, required_level: str, lowest_level: str
+) -> list[str]:
+    """Describe all that a primary lacks, each with its remedies, as sentences that follow the server's name.
+
+    The level that they offer for the URL is ``lowest_level``, which all primaries provide.
+    """
+    problems = []
+    if settings.durability is None and _hides_durability(fields):
+        persistence = "`appendonly yes` and " if fields["appendonly"] == "no" else ""
+        problems.append(
+            f"does not allow reading its settings, so its durability is unknown. Set {persistence}"
+            "`appendfsync always`, and allow the user to run CONFIG GET, or state the server's level in the "
+            "URL: ?durability=D2 if it has `appendfsync always`, ?durability=D1 if only `appendonly yes`."
+        )
+    elif (level := _level_of(fields, settings.durability)) < required_level:
+        needed = _LEVEL_SETTINGS[required_level]
+        lacking = [name for name, value in needed.items() if fields[name] not in (value, HIDDEN)]
+        found = ", ".join(f"{name}={fields[name]}" for name in lacking)
+        changes = " and ".join(f"`{name} {needed[name]}`" for name in lacking)
+        problems.append(
+            f"gives durability level {level}, but {required_level} is required ({found}). Set {changes}, or "
+            f"add ?durability={lowest_level} to the URL to accept that {_LOSSES[lowest_level]}."
         )
     if fields["maxmemory-policy"] not in ("noeviction", HIDDEN):
-        raise errors.StoreUnusable(
-            f"{label} evicts keys when its memory is full "
-            f"(maxmemory-policy={fields['maxmemory-policy']}). Set maxmemory-policy to noeviction."
+        problems.append(
+            f"evicts keys when its memory is full (maxmemory-policy={fields['maxmemory-policy']}). "
+            "Set `maxmemory-policy noeviction`, which every level needs."
         )
-    if settings.durability is None and _hides_durability(fields):
-        raise errors.StoreUnusable(
-            f"{label} does not allow reading its settings, so its durability is unknown. Allow the "
-            "user to run CONFIG GET, or state the server's durability level in the URL, as in "
-            "?durability=D1."
+    if int(fields["connected_slaves"] or 0) < settings.replicas:
+        problems.append(
+            f"has {fields['connected_slaves']} replicas, but commits must wait for {settings.replicas}. "
+            "Connect more replicas, or lower ?replicas= in the URL."
         )
+    return problems
 
 
 def _level_of(fields: dict[str, str], stated: str | None) -> str:

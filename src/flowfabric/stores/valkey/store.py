@@ -44,7 +44,7 @@ from flowfabric.stores.valkey.keys import (
     text_range,
 )
 from flowfabric.stores.valkey.notifications import ChangeListener
-from flowfabric.stores.valkey.preflight import DEFAULT_LEVEL, attest, prepare, warn_of_risks
+from flowfabric.stores.valkey.preflight import EXISTING_STORE_LEVEL, attest, prepare, warn_of_risks
 from flowfabric.stores.valkey.replication import require_confirmed, wait_commands
 from flowfabric.stores.valkey.upgrade import LAYOUT
 
@@ -128,7 +128,8 @@ class ValkeyStore(PackedLog):
 
     async def _open(self) -> Durability:
         self._client.open()
-        durability = await attest(self._client, self.settings.durability or DEFAULT_LEVEL)
+        default_level = EXISTING_STORE_LEVEL if self._fence_id else None
+        durability = await attest(self._client, self.settings.durability or default_level)
         warn_of_risks(self.settings, durability.settings["valkey_version"])
         if self._fence_id:
             self._shards = await fenced_shards(self._client, self._fence_id)
