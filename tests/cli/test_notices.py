@@ -2,7 +2,7 @@
 
 import pytest
 
-FROM_THE_START = "Every step will run again, including the recorded ones, because --keep-journal is not set."
+FROM_THE_START = "Every step will run again, including the recorded ones."
 FROM_THE_JOURNAL = "Recorded results are kept: only the failed and the remaining work will run."
 
 
@@ -26,7 +26,11 @@ def test_no_store_is_announced_if_no_file_is_created(shell, url):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "effect"),
-    [([], FROM_THE_START), (["--keep-journal"], FROM_THE_JOURNAL), (["--trust-journal"], FROM_THE_JOURNAL)],
+    [
+        (["--from-start"], FROM_THE_START),
+        (["--keep-journal"], FROM_THE_JOURNAL),
+        (["--trust-journal"], FROM_THE_JOURNAL),
+    ],
 )
 def test_a_replay_says_what_will_run_again(shell, flags, effect):
     run = shell.submit("greet")
@@ -40,3 +44,14 @@ def test_a_replay_says_what_will_run_again(shell, flags, effect):
 
     assert shell.out("replay", run, *flags) == f"replayed {run}, which is waiting now"
     assert shell.err == f"{effect}\n"
+
+
+@pytest.mark.slow
+def test_a_replay_without_flags_keeps_the_journal_and_its_flags_exclude_each_other(shell):
+    run = shell.submit("greet")
+    shell.out("cancel", run)
+    assert shell.run("replay", run, "--from-start", "--keep-journal")[0] == 2
+    assert shell.run("replay", "--kind", "greet")[0] == 1
+    assert "Recorded results are kept, but every step will run again in a completed" in shell.err
+    shell.out("replay", run)
+    assert shell.err == f"{FROM_THE_JOURNAL}\n"

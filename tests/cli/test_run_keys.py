@@ -103,7 +103,7 @@ def test_a_signal_reaches_the_only_open_run_and_says_so(shell, order):
 @pytest.mark.slow
 def test_a_change_is_refused_if_the_key_names_several_runs(shell, order):
     runs = order(is_cancelled=True), order()
-    shell.out("replay", runs[0])
+    shell.out("replay", runs[0], "--from-start")
     order.sim.advance(1)
     before = shell.out("events")
     lines = [*map(with_key, [*OF_OPEN_RUNS, "fork"]), [*with_key("replay"), "--input", "2"]]
@@ -121,7 +121,7 @@ def test_a_key_of_one_run_cancels_corrects_and_forks_it(shell, order):
     run = order()
     assert shell.json("show", shell.out(*with_key("fork")))["input"] == 1
     assert run in shell.out(*with_key("cancel"), "--no-rollback")
-    assert run in shell.out(*with_key("replay"), "--input", "2")
+    assert run in shell.out(*with_key("replay"), "--input", "2", "--from-start")
     assert shell.json("show", run)["input"] == 2
 
 

@@ -87,10 +87,10 @@ async def test_a_slow_iteration_yields_all_pages_of_its_time_span_newest_first(f
     assert seen == submitted[::-1]
 
 
-async def test_a_replay_repeats_the_steps_unless_it_keeps_the_journals(ff, sim, payments):
+async def test_a_replay_repeats_the_steps_only_if_it_discards_the_journals(ff, sim, payments):
     await ff.submit("order")
     await sim.settle()
-    for options, paid in (({"keep_journal": True}, 1), ({}, 2)):
+    for options, paid in (({}, 1), ({"keep_journal": True}, 1), ({"keep_journal": False}, 2)):
         assert await ff.runs(kind="order").replay(**options) == 1
         await sim.settle()
         assert len(payments) == paid

@@ -188,11 +188,15 @@ async def test_an_input_for_an_unpublished_kind_keeps_its_first_reading(door):
 
 
 CORRECTIONS = {
-    "python": lambda at, run_id, value: at.ff.run(run_id).replay(input=value),
-    "by name": lambda at, run_id, value: at.stranger.run(run_id).replay(input=value),
+    "python": lambda at, run_id, value: at.ff.run(run_id).replay(input=value, keep_journal=False),
+    "by name": lambda at, run_id, value: at.stranger.run(run_id).replay(input=value, keep_journal=False),
     "fork": lambda at, run_id, value: at.ff.run(run_id).fork("begin", input=value),
-    "http": lambda at, run_id, value: at.post(f"/v1/runs/{quote(run_id)}/replay", {"input": value}),
-    "cli": lambda at, run_id, value: at.command("replay", run_id, "--input", json.dumps(value)),
+    "http": lambda at, run_id, value: at.post(
+        f"/v1/runs/{quote(run_id)}/replay", {"input": value, "keep_journal": False}
+    ),
+    "cli": lambda at, run_id, value: at.command(
+        "replay", run_id, "--from-start", "--input", json.dumps(value)
+    ),
 }
 
 
@@ -294,11 +298,11 @@ async def test_documents_and_commands_can_name_arguments_that_could_be_the_first
         await at.post("/v1/runs", call)
         await at.post("/v1/graphs", {"kind": "f", "members": {"m": call}})
         await at.post("/v1/schedules", call | {"name": "s", "every_ms": 3_600_000})
-        await at.post(f"/v1/runs/{quote(one)}/replay", {"arguments": NAMED})
+        await at.post(f"/v1/runs/{quote(one)}/replay", {"arguments": NAMED, "keep_journal": False})
         await at.command("submit", "notify", text, "--arguments")
         await at.command("schedule", "create", "t", "notify", text, "--every", "1h", "--arguments")
         await at.command("fork", two, "begin", "--input", text, "--arguments")
-        await at.command("replay", two, "--input", text, "--arguments")
+        await at.command("replay", two, "--from-start", "--input", text, "--arguments")
         for wrong in ({"input": 1}, {"arguments": ["u7"]}, {"arguments": {"name": "u7"}}):
             with pytest.raises(Refused, match="invalid_input"):
                 await at.post("/v1/runs", call | wrong)

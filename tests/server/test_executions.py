@@ -121,7 +121,9 @@ async def test_only_an_ended_execution_is_replayed(client: httpx.AsyncClient, en
     assert refused.json()["kind"] == "execution_not_terminal"
     assert refused.json()["retryable"] is False
     await complete(engine, None)
-    assert (await client.post(f"{EXECUTION}/replay")).json() == {"Replayed": {"public_state": "waiting"}}
+    assert (await client.post(f"{EXECUTION}/replay")).json() == {
+        "Replayed": {"public_state": "waiting", "keeps_journal": False}
+    }
 
 
 async def test_revoking_answers_with_strings(client: httpx.AsyncClient, engine: Engine) -> None:

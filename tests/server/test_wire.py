@@ -384,7 +384,11 @@ class TestAct:
         early = await client.post(f"{EXECUTION}/replay")
         refused(early, 409, "execution_not_terminal", kind="execution_not_terminal", retryable=False)
         await complete(engine, None)
-        said(await client.post(f"{EXECUTION}/replay"), 200, {"Replayed": {"public_state": "waiting"}})
+        said(
+            await client.post(f"{EXECUTION}/replay"),
+            200,
+            {"Replayed": {"public_state": "waiting", "keeps_journal": False}},
+        )
 
     async def test_e14(self, client: httpx.AsyncClient, engine: Engine) -> None:
         await create(client)

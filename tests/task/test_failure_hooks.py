@@ -329,7 +329,8 @@ async def test_the_manuals_hook_overwrites_no_newer_success(ff, sim, sequel, is_
         run = await ff.submit(render, 7, tags={"doc": "7"})
         await sim.advance(1)
     if sequel != "nothing":
-        await (run.replay() if sequel == "replayed" else ff.submit(render, 7, tags={"doc": "7"}))
+        is_replayed = sequel == "replayed"
+        await (run.replay(keep_journal=False) if is_replayed else ff.submit(render, 7, tags={"doc": "7"}))
     await sim.advance(1)
     await ff.engine.execute(SetLaneStateArgs(namespace=ff.namespace, lane_id="hooks", state=LaneState.ACTIVE))
     await sim.advance(5)

@@ -347,7 +347,7 @@ async def test_a_journal_is_not_reused_after_the_state_has_changed(ff, simulatin
         for reuse in (lambda: run.replay(keep_journal=True), lambda: run.fork("store")):
             with pytest.raises(ReplayNotAllowed, match="has changed"):
                 await reuse()
-        await run.replay()
+        await run.replay(keep_journal=False)
         assert await run.result() == 101
 
 
@@ -370,7 +370,7 @@ async def test_a_journal_is_not_reused_if_the_state_changes_while_it_waits(ff, s
     await writer.signal("go")
     with pytest.raises(RunFailed, match="replay it without the journal"):
         await run.result()
-    await run.replay()
+    await run.replay(keep_journal=False)
     await run.result()
 
 

@@ -71,7 +71,7 @@ async def test_a_replay_with_the_journal_reads_the_remaining_pages(sim, failed):
 
 
 async def test_a_fresh_replay_sees_none_of_the_earlier_pages(sim, failed):
-    await failed.replay()
+    await failed.replay(keep_journal=False)
     await send(failed, [*range(100, 100 + SENT), None])
     assert await failed.result() == list(range(100, 100 + SENT))
     assert not (await audit(sim.engine)).violations

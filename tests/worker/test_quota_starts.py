@@ -72,7 +72,11 @@ async def test_a_correction_that_gains_a_key_takes_no_start_from_runs_without_on
     await ff.create_quota("export", max_requests=2, per=HOUR)
     run = await ff.submit(export, 0)
     await sim.settle()
-    await Submissions({}, ff.namespace).run_of(lambda: ff.engine, "export", run.execution_id).replay(input=7)
+    await (
+        Submissions({}, ff.namespace)
+        .run_of(lambda: ff.engine, "export", run.execution_id)
+        .replay(input=7, keep_journal=False)
+    )
     await sim.settle()
     await ff.submit(export, 0)
     await sim.advance(60)

@@ -69,7 +69,7 @@ const address = { street: "Main Street 1", postcode: "1O115" };
 const label = dataOf(await api.POST("/v1/runs", { params: { query: wait }, body: { kind: "label", input: address } }));
 console.log(describe(label));
 const failed = { id: label.execution_id };
-const body = { input: { ...address, postcode: "10115" } };
+const body = { input: { ...address, postcode: "10115" }, keep_journal: false };
 dataOf(await api.POST("/v1/runs/{id}/replay", { params: { path: failed }, body }));
 console.log(describe(dataOf(await api.GET("/v1/runs/{id}", { params: { path: failed, query: wait } }))));
 

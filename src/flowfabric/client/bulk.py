@@ -120,17 +120,18 @@ class Runs:
         returns = dict[str, dict[str, int]]
         return await journalled(self._sender, ("runs.cost",), read, returns, (self._filter, by))
 
-    async def replay(self, *, keep_journal: bool = False, trust_journal: bool = False) -> int:
+    async def replay(self, *, keep_journal: bool | None = None, trust_journal: bool = False) -> int:
         """Replay the matching runs that have ended, and return how many were replayed.
 
-        By default every step of each run is repeated, including those that send mail or take payments. Pass
-        ``keep_journal=True`` to repeat only the work that has not completed.
+        By default each run is replayed as by ``Run.replay``, and completed runs are skipped unless the filter
+        has ``state="completed"``.
 
         Once started, the operation is finished by a worker or the server even if this process dies. Attached
         children are skipped: replay their parents instead.
 
         Args:
-            keep_journal: whether recorded steps return their stored results instead of running again.
+            keep_journal: whether recorded steps return their stored results instead of running again. With
+                either value, a filter without a state selects completed runs too.
             trust_journal: keep the journals in any case; see ``Run.replay``.
         """
         return await self._act(BulkAct.REPLAY, keep_journal=keep_journal, trust_journal=trust_journal)

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.bulk import BulkAct, BulkRefusal, PreviewBulkArgs, StartBulkArgs
+from flowfabric.contracts.bulk import BulkAct, BulkRefusal, StartBulkArgs
 from flowfabric.contracts.failing import RunNowArgs, RunNowResult
 from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.reads import ListExecutionSummariesArgs
@@ -111,7 +111,7 @@ async def act_on_each(
     from flowfabric.engine.operations.bulk import bulk_command  # noqa: PLC0415 - imports all rules
 
     progress = Progress()
-    preview = PreviewBulkArgs(act=request.act, filter=request.filter, as_of=request.as_of, with_ids=True)
+    preview = replace(request.preview(), with_ids=True)
     while True:
         page = await engine.execute(preview)
         for first in range(0, len(page.execution_ids), PAGE_RUNS):

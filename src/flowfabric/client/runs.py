@@ -299,7 +299,7 @@ class Run(Generic[T]):
     async def replay(
         self,
         *,
-        keep_journal: bool = False,
+        keep_journal: bool | None = None,
         limits: Mapping[str, int] | None = None,
         input: Any = None,  # noqa: A002 - the name that submit uses
         lock: str | Template | Callable[..., str | int | UUID | None] | None = None,
@@ -308,11 +308,12 @@ class Run(Generic[T]):
     ) -> None:
         """Replay a run that has ended, with the same id, idempotency key and parent.
 
-        By default every step runs again, including those that send mail or take payments, and children are
-        submitted again. Pass ``keep_journal=True`` to repeat only the work that has not completed.
+        By default it keeps its journal, so only the work that has not completed is repeated. A run that has
+        completed or was rolled back starts from its first step.
 
         Args:
-            keep_journal: whether recorded steps return their stored results instead of running again.
+            keep_journal: whether recorded steps return their stored results. With ``False`` every step runs
+                again, including those that send mail or take payments, and children are submitted again.
             limits: new usage limits, by dimension. The run's earlier usage still counts against them.
             input: an input, or a bound call of the handler, that replaces the stored input. With an input, a
                 run that is held back because of its input can be replayed too.
@@ -327,7 +328,7 @@ class Run(Generic[T]):
             ExecutionNotTerminal: the run has not ended.
             MaxReplaysExhausted: the run has been replayed as often as its policy allows.
             InvalidInput: the handler's published declaration does not accept the input.
-            ReplayNotAllowed: the journal cannot be kept, or the new input needs ``lock``.
+            ReplayNotAllowed: the journal cannot be kept, or the new input needs ``keep_journal`` or ``lock``.
         """
         correction = await self._correction(input, lock)
         replay = ReplayExecutionArgs(

@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from flowfabric.contracts.base import Command, Value
 from flowfabric.contracts.filters import ExecutionFilter, refuse_contains
 from flowfabric.contracts.ids import Amount, BulkId, ExecutionId, Namespace, OptionalName, Text, TimestampMs
 from flowfabric.contracts.limits import PAGE_ROWS_MAX
 from flowfabric.contracts.reads import ExecutionSummary
+from flowfabric.contracts.states import PublicState
 from flowfabric.contracts.waivers import WaiverEffect
 from flowfabric.contracts.words import Word
 from flowfabric.errors import InvalidInput
@@ -67,6 +69,10 @@ class BulkView(Value):
     Unless a child is detached, it is replayed as part of its parent's replay rather than directly.
     """
     trust_journal: bool = False
+    restarts_rolled_back: bool = False
+    """Whether a run that was rolled back is replayed from its first step, in spite of ``keep_journal``."""
+    skips_completed: bool = False
+    """Whether the replay leaves out the completed runs that match its filter."""
 
 
 class BulkPreview(Value):
@@ -94,6 +100,8 @@ class BulkPreview(Value):
     """For a waiver, the 20 most frequent effects on the counted executions."""
     execution_ids: tuple[ExecutionId, ...] = ()
     """The counted executions, if the request set ``with_ids``."""
+    completed_left_out: Amount = 0
+    """The number of matching completed runs that a bulk replay would skip. ``count`` excludes them."""
 
 
 class PreviewBulkArgs(Command[BulkPreview]):
@@ -105,6 +113,8 @@ class PreviewBulkArgs(Command[BulkPreview]):
     as_of: TimestampMs | None = None
     """A cut-off time, as in ``StartBulkArgs``."""
     with_ids: bool = False
+    skips_completed: bool = False
+    """Whether a replay leaves out completed runs if its filter has no state, as in ``StartBulkArgs``."""
 
     def validate(self) -> None:
         """Reject ``contains``, and a deletion without a filter."""
@@ -146,15 +156,17 @@ class StartBulkArgs(Command[BulkView]):
 
     Only runs that already exist are affected: ended runs for a replay or a deletion, unfinished runs for the
     other actions. A replay skips attached (not detached) children, which are replayed through their parents,
-    unless the filter selects the children of a given parent. A deletion lists each match that it cannot
-    delete as a refusal. Repeating the command with the same id returns the existing bulk action.
+    unless the filter selects the children of a given parent. Without ``keep_journal``, it also skips
+    completed runs, unless the filter names their state. A deletion lists each match that it cannot delete as
+    a refusal. Repeating the command with the same id returns the existing bulk action.
     """
 
     bulk_id: BulkId
     namespace: Namespace
     act: BulkAct
     filter: ExecutionFilter
-    keep_journal: bool = False
+    keep_journal: bool | None = None
+    """Whether a replay keeps the journals, or None for the default of ``ReplayExecutionArgs``."""
     at_once: Annotated[int, Meta(ge=1, le=PAGE_ROWS_MAX)] | None = None
     """The maximum number of replayed executions that may be running or queued at the same time."""
     reason: Text = ""
@@ -162,6 +174,31 @@ class StartBulkArgs(Command[BulkView]):
     """A cut-off time, such as the time of a preview. Executions submitted or ended later are excluded."""
     trust_journal: bool = False
     """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""
+    skips_completed: bool = False
+    """Whether a replay leaves out completed runs if its filter has no state, even with ``keep_journal``."""
+
+    def preview(self) -> PreviewBulkArgs:
+        """Return the command that counts the runs which this action would affect."""
+        skips = self.act is BulkAct.REPLAY and (self.skips_completed or self.keep_journal is None)
+        return PreviewBulkArgs(
+            act=self.act,
+            filter=self.filter,
+            as_of=self.as_of,
+            skips_completed=skips and self.filter.state is None,
+        )
+
+    def for_earlier_releases(self) -> StartBulkArgs:
+        """Return the nearest request that releases up to 0.2.0 can carry out, which repeats no more work.
+
+        They need one choice for all journals, so they refuse the runs that were rolled back. Their filters
+        cannot leave out a state, so they take only the failed runs in place of all that have not completed.
+        """
+        keep_journal, criteria = self.keep_journal, self.filter
+        if keep_journal is None:
+            keep_journal = self.act is BulkAct.REPLAY and criteria.state != PublicState.COMPLETED
+        if self.preview().skips_completed:
+            criteria = replace(criteria, state=PublicState.FAILED)
+        return replace(self, keep_journal=keep_journal, filter=criteria, skips_completed=False)
 
     def validate(self) -> None:
         """Reject ``contains``, ``failing``, the options of a replay for other actions, and deleting all."""

@@ -358,6 +358,13 @@ JOURNAL_REMEDY: Final = (
     "Replay it with the old input and keep_journal, or with trust_journal if the journal is still right"
 )
 """The end of such a reason."""
+FROM_START: Final = "Replay it without the journal (keep_journal=False, --from-start)"
+"""The advice if a replay cannot keep the journal."""
+JOURNAL_CHOICE: Final = (
+    "The run has started with its old input. Pass keep_journal=True (--keep-journal) to keep the results "
+    "that it has recorded, or keep_journal=False (--from-start) to run every step again."
+)
+"""The refusal of a replay that has a new input, and does not say what to do with the journal."""
 
 
 class HoldBackExecutionArgs(Command[HoldBackExecutionResult]):
@@ -478,16 +485,19 @@ class ExecutionReplayed(Outcome, tag="Replayed"):
     """The run that had ended will start again in a new attempt."""
 
     public_state: PublicState
+    keeps_journal: bool = False
+    """Whether its recorded steps return their stored results instead of running again."""
 
 
 ReplayExecutionResult: TypeAlias = ExecutionReplayed
 
 
 class ReplayExecutionArgs(Command[ReplayExecutionResult]):
-    """Replay an ended run. Every step runs again, unless the journal is to be kept or trusted."""
+    """Replay an ended run. By default it keeps its journal, unless it has completed or was rolled back."""
 
     execution_id: ExecutionId
-    keep_journal: bool = False
+    keep_journal: bool | None = None
+    """Whether to keep the journal, or None for the default. A new input needs a choice."""
     now: TimestampMs | None = None
     reason: Text = ""
     """The reason for the replay, recorded in the operator log."""

@@ -738,11 +738,11 @@ class FlowReplayed(Value):
 class ReplayFlowArgs(Command[FlowReplayed]):
     """Replay a flow's failed, expired and skipped members, and the dropped ones that they need, in order.
 
-    Every step of those members runs again, unless their journals are to be kept or trusted.
+    By default each of those members keeps its journal, unless it was rolled back.
     """
 
     flow_id: FlowId
-    keep_journal: bool = False
+    keep_journal: bool | None = None
     reason: Text = ""
     trust_journal: bool = False
     """Whether to keep the journals in any case; see ``ReplayExecutionArgs.trust_journal``."""

@@ -108,7 +108,7 @@ def fork_and_cancel_both(trial, moment):
 async def replay(trial, moment):
     trial.life.replay = Life("the replay", version=trial.version)
     trial.begin(trial.life.replay)
-    await trial.run.replay()
+    await trial.run.replay(keep_journal=False)
 
 
 @disturbance("call", aim=("inside", "after"), fails_a_step=True, ends=True, keeps_journal=True)

@@ -117,6 +117,7 @@ class Interfaces:
             case "cli", _:
                 words = ("fork", execution_id, "finish") if door == "fork" else ("replay", execution_id)
                 words += tuple(f"--{name.replace('_', '-')}" for name, one in options.items() if one is True)
+                words += ("--from-start",) * (options.get("keep_journal") is False)
                 printed = await self.command(*words, "--input", json.dumps(value), *flags(options))
                 return printed.strip() if door == "fork" else execution_id
         return execution_id

@@ -52,7 +52,7 @@ async def test_a_lone_keyword_reaches_its_parameter_after_another_is_added(simul
             if door == "fork":
                 await run.fork("first")
             elif door != "submission":
-                await run.replay(input=call if door == "correction" else None)
+                await run.replay(input=call if door == "correction" else None, keep_journal=False)
         await sim.settle()
         await sim.deploy(new)
         await sim.advance(120)
@@ -89,7 +89,7 @@ async def test_a_corrected_copy_of_stored_arguments_is_read_as_arguments(ff, sim
     purge = purging(ff, dict[str, int])
     run = await ff.submit(purge.bind({"year": 1}, dry_run=True))
     await run.wait()
-    await run.replay(input={"where": {"year": 2}, "dry_run": True})
+    await run.replay(input={"where": {"year": 2}, "dry_run": True}, keep_journal=False)
     assert await run.result() == [{"year": 2}, True]
 
 
@@ -108,7 +108,7 @@ async def test_an_input_that_could_be_either_is_refused(ff, sim):
     await run.wait()
     with pytest.raises(errors.InvalidInput, match=r"purge\.bind"):
         await run.replay(input={"where": {"year": 2}, "dry_run": True})
-    await run.replay(input={"year": 2})
+    await run.replay(input={"year": 2}, keep_journal=False)
     assert await run.result() == [{"year": 2}, False]
 
 

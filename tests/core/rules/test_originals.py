@@ -101,7 +101,7 @@ async def test_a_shared_compensation_does_not_run_once_its_record_is_deleted(ff,
     with pytest.raises(errors.ReplayNotAllowed, match="has been deleted"):
         await fork.fork("ship")
 
-    await fork.replay()
+    await fork.replay(keep_journal=False)
     await fork.result()
     second = await fork.fork("ship")
     await second.cancel()
@@ -117,7 +117,7 @@ async def test_a_fork_that_reads_a_deleted_child_is_held_back(ff, sim):
     await fork.replay(keep_journal=True)
     assert f"{original.execution_id}, which has been deleted" in await reason_of(sim, fork)
     await fork.cancel()
-    await fork.replay()
+    await fork.replay(keep_journal=False)
     assert await fork.result() == [1]
 
 

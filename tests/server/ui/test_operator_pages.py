@@ -321,7 +321,7 @@ async def test_an_unchanged_form_and_a_post_without_fields_send_no_input(client,
 
 async def test_a_script_that_repeats_a_request_id_replays_once(client, sim, ran, calls):
     address = f"{address_of(await ran('send', Letter('x')))}/replay"
-    data = REASON | {"request": new_uuid4(), "input.zip": "y", "input.is_urgent": "on"}
+    data = REASON | {"request": new_uuid4(), "journal": "clear", "input.zip": "y", "input.is_urgent": "on"}
     for _ in range(2):
         assert (await client.post(address, data=data)).status_code == 303
         await sim.settle()

@@ -416,7 +416,7 @@ async def test_a_form_that_is_sent_twice_acts_once(client, shop):
     [run] = await shop.invoices(1)
     target, fields = await dialog(client, f"{address_of(run)}/replay")
     for _ in range(2):
-        await client.post(target, data=fields)
+        await client.post(target, data=fields | {"journal": "clear"})
         await reach(run, "failed")
     assert shop.rendered == 2
 

@@ -152,7 +152,7 @@ async def test_a_completed_run_may_keep_its_journal_under_another_lock(client, f
 
     address = f"{address_of(await ran('register', 'a'))}/replay"
     page = await read(client, address)
-    assert choices(page) == "keep trust clear"
+    assert choices(page) == "keep trust clear*"
     assert "Only with another lock." in text(page)
     await client.post(address, data={"reason": "wrong name", "journal": "keep", "input": "b", "lock": "b"})
     await sim.settle()
@@ -169,13 +169,31 @@ async def test_a_bulk_replay_counts_the_runs_that_would_refuse_a_choice(client, 
     for refunds in (False, True, True):
         await ran("order", refunds)
     page = await read(client, BULK)
-    assert choices(page) == "keep* trust clear"
+    assert choices(page) == "default* keep trust clear"
     assert text(page).count("Would be refused for 2 of 3 runs.") == 2
 
     monkeypatch.setattr("flowfabric.server.ui.replay_choices.CHECKED_MAX", 1)
     await ran("order", True)
     await ran("order", True)
     assert "keep" in choices(await read(client, BULK))
+
+
+async def test_a_bulk_replay_by_handler_decides_for_each_run_and_skips_completed_ones(
+    client, sim, ran, calls, broken
+):
+    await ran("order", False), await ran("order", True)
+    broken.clear()
+    await ran("order", False)
+    calls.clear()
+    address = "/ui/replay?kind=order"
+    page = await read(client, address)
+    assert choices(page) == "default* keep trust clear"
+    assert text(page).startswith("Replay 2 runs?")
+    assert "Excluded: 1." in text(page)
+    await client.post(address, data={"reason": "mended", "journal": "default"})
+    await sim.settle()
+    assert sorted(calls) == ["charge", "ship", "ship"]
+    assert "filter by that state" in text(await read(client, address))
 
 
 # The overview

@@ -211,7 +211,7 @@ async def test_a_replay_does_not_continue_a_child_of_a_step_that_is_no_longer_wa
         await (await shop.child()).cancel()
     await run.wait()
     if by == "fresh replay":
-        await run.replay()
+        await run.replay(keep_journal=False)
         await run.wait()
     await shop.again(run)
     assert shop.did == ["ship"]

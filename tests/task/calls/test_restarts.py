@@ -414,7 +414,7 @@ async def test_every_round_has_the_same_upstream_results(ff, sim):
     last = flow.add(job, [], after=(first := flow.add("nap", 1)))
     run = await ff.submit_flow(flow)
     await sim.advance(10)
-    await run.member(first).replay(input=2)
+    await run.member(first).replay(input=2, keep_journal=False)
     assert await run.member(last).result() == [1, 1]
 
 

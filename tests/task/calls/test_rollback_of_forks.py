@@ -116,7 +116,7 @@ async def test_a_dropped_run_cannot_continue_from_steps_that_its_fork_has_undone
     for again in (original.replay(keep_journal=True), original.fork("label")):
         with pytest.raises(errors.ReplayNotAllowed):
             await again
-    await original.replay()
+    await original.replay(keep_journal=False)
     await sim.settle()
     await end(sim, original, "cancel")
     assert (bank.count("charge"), bank.count("refund")) == (2, 2)

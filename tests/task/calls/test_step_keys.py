@@ -79,7 +79,7 @@ async def test_only_a_fresh_replay_and_a_fork_get_a_new_one(ff, sim):
     await run.wait()
     assert (len(keys), len(set(keys))) == (8, 1)
     await (await run.fork("charge")).wait()
-    await run.replay()
+    await run.replay(keep_journal=False)
     await run.wait()
     assert len(set(keys)) == 3
 

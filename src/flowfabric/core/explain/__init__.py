@@ -196,7 +196,7 @@ def _with_on_end(reason: Reason, execution: Execution) -> Reason:
     if not is_terminal(execution):
         advice = f"{advice} To skip the rest, cancel the run with --no-rollback.".lstrip()
     elif execution.replay_count < replay_cap(execution):
-        advice = "To run the rest, replay the run from where it stopped (--keep-journal)."
+        advice = "To run the rest, replay the run."
     details = {**reason.details, "rollback_done": rollback.done, "rollback_total": execution.on_end_count}
     sentence = f"The handler has returned: {progress}. {reason.sentence}"
     return replace(reason, sentence=sentence, advice=advice, details=details)
@@ -213,7 +213,7 @@ def _with_rollback(reason: Reason, execution: Execution) -> Reason:
     if is_terminal(execution):
         sentence = f"{reason.sentence} It was rolled back{progress}."
         if not rollback.is_finished and execution.replay_count < replay_cap(execution):
-            advice = "To continue the rollback, replay the run from where it stopped (--keep-journal)."
+            advice = "To continue the rollback, replay the run."
     else:
         sentence = f"Rolling back{progress}. The run will then end as {rollback.outcome}. {reason.sentence}"
         if execution.lease is not None and execution.lease.shielded_steps:

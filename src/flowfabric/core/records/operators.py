@@ -57,6 +57,8 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     children_left_out: int = 0
     is_oldest_first: bool = False
     """Whether the cursor moves from the oldest execution to the newest. Earlier releases moved it back."""
+    full_cursor: str | None = None
+    """The cursor for ``Bulk.full_request``, if that has another filter than the request."""
 
 
 class Bulk(Record):
@@ -66,6 +68,7 @@ class Bulk(Record):
 
     namespace: str
     request: StartBulkArgs
+    """The request in the form that releases up to 0.2.0 can finish."""
     started_by: str
     started_at: int
     due_at: int
@@ -74,10 +77,17 @@ class Bulk(Record):
     ended_at: int | None = None
     progress: BulkProgress = msgspec.field(default_factory=BulkProgress)
     revision: int = 0
+    full_request: StartBulkArgs | None = None
+    """A replay's request as it was made, if that differs. An earlier release drops it when it takes part."""
 
     @property
     def identity(self) -> str:
         return spread_identity(self.request.bulk_id)
+
+    @property
+    def action(self) -> StartBulkArgs:
+        """The request that this release carries out."""
+        return self.full_request or self.request
 
     @property
     def is_over(self) -> bool:

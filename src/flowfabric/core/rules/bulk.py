@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from flowfabric import errors
-from flowfabric.contracts.bulk import BulkState, BulkView, DescribeBulkArgs, StartBulkArgs, StopBulkArgs
+from flowfabric.contracts.bulk import (
+    BulkAct,
+    BulkState,
+    BulkView,
+    DescribeBulkArgs,
+    StartBulkArgs,
+    StopBulkArgs,
+)
 from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.projection import project
@@ -42,10 +49,13 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
     """
     work.require_namespace(args.namespace)
     bulk = work.read(Bulk, spread_identity(args.bulk_id))
+    request = args.for_earlier_releases()
+    full_request = args if args.act is BulkAct.REPLAY and args != request else None
     if bulk is None:
         bulk = Bulk(
             namespace=args.namespace,
-            request=args,
+            request=request,
+            full_request=full_request,
             started_by=work.envelope.actor,
             started_at=work.now,
             due_at=work.now + NEXT_ROUND_MS,
@@ -60,7 +70,7 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
             filter=msgspec.json.encode(args.filter.at(work.now)).decode(),
             reason=args.reason,
         )
-    elif bulk.request != args:
+    elif bulk.request != request or bulk.full_request not in (None, full_request):
         raise errors.IdempotencyConflict(bulk_id=args.bulk_id)
     return view_of(bulk)
 
@@ -108,12 +118,15 @@ def describe_bulk(work: Work, args: DescribeBulkArgs) -> BulkView | None:
 
 def view_of(bulk: Bulk) -> BulkView:
     """Build the public view of a bulk action."""
-    request = bulk.request
+    request, keep_journal = bulk.action, bool(bulk.request.keep_journal)
     return project(
         BulkView,
         request,
         namespace=bulk.namespace,
         filter=request.filter.at(bulk.started_at),
+        keep_journal=keep_journal,
+        restarts_rolled_back=keep_journal and request.keep_journal is None and not request.trust_journal,
+        skips_completed=request.preview().skips_completed,
         state=bulk.state,
         started_by=bulk.started_by,
         started_at=bulk.started_at,

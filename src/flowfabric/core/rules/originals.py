@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from flowfabric import errors
 from flowfabric.contracts.children import ChildGroupEntry
+from flowfabric.contracts.executions import FROM_START
 from flowfabric.core.journal.roles import Role, role_of
 from flowfabric.core.records import Execution, with_bit
 
@@ -46,7 +47,7 @@ def refuse_replay_without_original(work: Work, execution: Execution, *, keep_jou
     """
     if keep_journal:
         shared = execution.first_original_id if execution.compensations else None
-        _require(work, execution, (*execution.original_ids, shared), "Replay it without the journal.")
+        _require(work, execution, (*execution.original_ids, shared), f"{FROM_START}.")
     else:
         execution.original_ids = execution.shared_children = ()
     root_id = execution.first_original_id

@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from flowfabric import errors
-from flowfabric.contracts.executions import ExecutionReplayed, ReplayExecutionArgs, ReplayExecutionResult
+from flowfabric.contracts.executions import (
+    FROM_START,
+    JOURNAL_CHOICE,
+    ExecutionReplayed,
+    ReplayExecutionArgs,
+    ReplayExecutionResult,
+)
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
 from flowfabric.contracts.journal import FORMAT_4
 from flowfabric.contracts.limits import REPLAY_COUNT_MAX
@@ -53,14 +59,12 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     Raises:
         ExecutionNotFound, ExecutionNotTerminal, ExecutionNotEligible, MaxReplaysExhausted: checked in this
         order.
-        ReplayNotAllowed: the journal cannot be kept, or a new input needs a lock.
+        ReplayNotAllowed: the journal cannot be kept, or a new input needs a lock or a choice of the journal.
         InvalidInput: see ``corrected_submission``.
         FlowAlreadyTerminal, DepsNotSatisfied: the execution's flow was cancelled, or its join would skip it
         again.
     """
     execution = work.execution(args.execution_id)
-    if args.trust_journal:
-        args = replace(args, keep_journal=True)
     is_held_back = execution.has_unfit_input and execution.phase is LifecyclePhase.RUNNABLE
     is_remedy = args.input_payload is not None or args.trust_journal
     if not (is_terminal(execution) or (is_held_back and is_remedy)):
@@ -73,8 +77,30 @@ def replay_execution(work: Work, args: ReplayExecutionArgs) -> ReplayExecutionRe
     submission = None if args.input_payload is None else corrected_submission(work, execution, args)
     if submission is not None and submission.lock is not None and execution.parent_id is not None:
         refuse_lock_of_ancestor(work, work.read_unchecked(Execution, execution.parent_id), submission.lock)
+    keep_journal = _keeps_journal(execution, args, submission)
+    args = replace(args, keep_journal=keep_journal)
     execution = (replay if is_terminal(execution) else _continue)(work, execution, args, submission)
-    return ExecutionReplayed(public_state=public_state(execution))
+    return ExecutionReplayed(public_state=public_state(execution), keeps_journal=keep_journal)
+
+
+def _keeps_journal(
+    execution: Execution, args: ReplayExecutionArgs, submission: CreateExecutionArgs | None
+) -> bool:
+    """Return whether a replay is to keep the journal: by default, unless its work is complete or undone.
+
+    The default never falls back to the first step if the journal is then refused, because that would repeat
+    effects which are still in place. ``on_end`` functions alone free resources, but undo no step.
+    """
+    if args.trust_journal or args.keep_journal is not None:
+        return args.trust_journal or bool(args.keep_journal)
+    is_completed = execution.outcome is TerminalOutcome.SUCCESS
+    if not is_completed and execution.rollback is not None and execution.rollback.is_finished:
+        return execution.compensations == execution.on_end_count
+    if submission is not None and is_new_input(execution, submission):
+        if execution.version:
+            raise errors.ReplayNotAllowed(JOURNAL_CHOICE, execution_id=execution.execution_id)
+        return False
+    return not is_completed
 
 
 def replay(
@@ -82,8 +108,10 @@ def replay(
 ) -> Execution:
     """Replay a finished execution, optionally with a corrected submission, and return its editable copy.
 
-    Nothing is changed if ``MaxReplaysExhausted`` or ``ReplayNotAllowed`` is raised.
+    ``args.keep_journal`` must be decided. Nothing is changed if ``MaxReplaysExhausted`` or
+    ``ReplayNotAllowed`` is raised.
     """
+    assert args.keep_journal is not None
     _refuse_replay(execution, args)
     repeats_end = args.keep_journal and is_undone(execution)
     if submission is not None and args.keep_journal and not repeats_end:
@@ -154,7 +182,7 @@ def _refuse_replay(execution: Execution, args: ReplayExecutionArgs) -> None:
     if not (args.keep_journal and is_undone(execution)):
         return
     rollback = execution.rollback
-    reason = "A rollback or on_end has undone the run's recorded steps. Replay it without the journal."
+    reason = f"A rollback or on_end has undone the run's recorded steps. {FROM_START}."
     if rollback is not None and (count := rollback.received_signals):
         reason += f" That drops the {count} signal{'s' * (count > 1)} that its round has received."
         if rollback.repeatable == rollback.done and not (rollback.left or execution.is_undone_elsewhere):
@@ -193,7 +221,7 @@ def _refuse_journal(work: Work, execution: Execution, submission: CreateExecutio
         submission,
         relied=use if is_relied_on and execution.rollback is None else None,
         has_compensations=execution.compensations > 0,
-        advice="Replay it without the journal" if is_terminal(execution) else "Cancel it to start again",
+        advice=FROM_START if is_terminal(execution) else "Cancel it to start again",
     )
     refuse_second_state_change(execution, None if submission is None else submission.lock)
 

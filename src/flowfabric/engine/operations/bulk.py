@@ -26,7 +26,7 @@ from flowfabric.contracts.bulk import (
     StartBulkArgs,
 )
 from flowfabric.contracts.executions import CancelExecutionArgs, ReplayExecutionArgs
-from flowfabric.contracts.states import PublicState
+from flowfabric.contracts.states import PublicState, TerminalOutcome
 from flowfabric.contracts.waivers import WaiveExecutionArgs, WaiverEffect
 from flowfabric.core import indexes
 from flowfabric.core.commands import SaveBulkArgs
@@ -61,7 +61,9 @@ EFFECTS_MAX: Final = 20
 ENDED_LATER: Final = (
     "The run ended after the deletion was requested, so it was kept. Delete again to remove it."
 )
-PREVIEWED_FIELDS: Final = "created_at completed_at overlap phase blockers cancelled_by pause_reason hold_back"
+PREVIEWED_FIELDS: Final = (
+    "created_at completed_at overlap phase outcome blockers cancelled_by pause_reason hold_back"
+)
 ON_ENDED: Final = (BulkAct.REPLAY, BulkAct.DELETE)
 PASSES_OVER_OPEN_WORK: Final = 2
 """The number of scans that a bulk action makes over unfinished executions.
@@ -77,10 +79,12 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
     criteria = args.filter.at(await engine.store.now())
     search = await Search.begin(engine, envelope.namespace)
     scan = await search.scan(_candidates(args.act, criteria), args.cursor, EXAMINED_PER_CALL)
-    ids, times, children, merged = list[str](), list[int](), 0, 0
+    ids, times, children, merged, completed = list[str](), list[int](), 0, 0, 0
     effects = Counter[str]()
     async for matches in scan.batches(PREVIEWED_FIELDS):
-        selected, skipped = await _select(search, args.act, criteria, matches)
+        candidates = _unless_completed(matches) if args.skips_completed and not criteria.state else matches
+        completed += len(matches) - len(candidates)
+        selected, skipped = await _select(search, args.act, criteria, candidates)
         selected = selected if args.as_of is None else _existing_at(args.as_of, selected)
         ids += [one.execution_id for one in selected]
         times += map(ended_or_created_at, selected)
@@ -96,6 +100,7 @@ async def preview_bulk(engine: Context, args: PreviewBulkArgs, envelope: Envelop
         oldest_at=min(times, default=None),
         next_cursor=scan.next_cursor,
         children_left_out=children,
+        completed_left_out=completed,
         merged=merged,
         execution_ids=tuple(ids) if args.with_ids else (),
         effects=tuple(
@@ -139,7 +144,7 @@ async def list_bulks(engine: Context, args: ListBulksArgs, envelope: Envelope) -
 
 async def _do_round(engine: Context, bulk: Bulk) -> bool:
     """Run a round, or finish an interrupted one. Return whether another round can follow immediately."""
-    request, progress, revision = bulk.request, bulk.progress, bulk.revision
+    request, progress, revision = bulk.action, bulk.progress, bulk.revision
     envelope = engine.envelope(f"bulk-{request.bulk_id}", bulk.namespace, bulk.started_by)
     envelope = replace(envelope, bulk_id=request.bulk_id)
 
@@ -189,7 +194,7 @@ async def _act(
 
 
 async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
-    request, progress = bulk.request, bulk.progress
+    request, progress = bulk.action, bulk.progress
     in_flight = tuple(
         execution.execution_id
         for execution in await load_executions(engine, progress.in_flight, bulk.namespace)
@@ -200,11 +205,14 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
         return progress
     criteria = request.filter.at(bulk.started_at)
     search = await Search.begin(engine, bulk.namespace)
+    # An earlier release would continue with the other filter, which this filter's cursor does not fit.
+    skips_completed = request.preview().skips_completed
+    cursor = progress.full_cursor if skips_completed else progress.cursor
     # Runs that share a lock must be replayed in their order, or the oldest input would have the last word.
-    is_oldest_first = request.act is BulkAct.REPLAY and (progress.cursor is None or progress.is_oldest_first)
+    is_oldest_first = request.act is BulkAct.REPLAY and (cursor is None or progress.is_oldest_first)
     matches, cursor, *_ = await search.page(
         _candidates(request.act, criteria),
-        progress.cursor,
+        cursor,
         room,
         oldest_until=bulk.started_at if is_oldest_first else None,
         is_complete=progress.passes > 0,
@@ -224,7 +232,8 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
     return replace(
         progress,
         batch=batch,
-        cursor=cursor,
+        cursor=None if skips_completed else cursor,
+        full_cursor=cursor if skips_completed else None,
         is_oldest_first=is_oldest_first,
         passes=passes,
         in_flight=in_flight,
@@ -237,6 +246,10 @@ async def _choose_batch(engine: Context, bulk: Bulk) -> BulkProgress:
 def _existing_at(until: int, executions: list[Outline]) -> list[Outline]:
     """Leave out the executions that were submitted or have ended after a cut-off time."""
     return [execution for execution in executions if ended_or_created_at(execution) <= until]
+
+
+def _unless_completed(executions: list[Outline]) -> list[Outline]:
+    return [execution for execution in executions if execution.outcome is not TerminalOutcome.SUCCESS]
 
 
 def _candidates(act: BulkAct, criteria: ExecutionFilter) -> ExecutionFilter:

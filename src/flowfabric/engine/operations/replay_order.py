@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from flowfabric.contracts.states import TerminalOutcome
 from flowfabric.core import filters
 from flowfabric.core.records import Flow, FlowNode, flow_identity
 from flowfabric.core.rules.shared.debounce import submission_order
@@ -23,10 +24,13 @@ async def in_replay_order(engine: Context, bulk: Bulk, matches: list[Execution])
 
     A join waits only for an upstream member that was replayed before the join's own member.
     """
-    criteria = bulk.request.filter.at(bulk.started_at)
+    criteria = bulk.action.filter.at(bulk.started_at)
     refused = {refusal.execution_id for refusal in bulk.progress.refusals}
+    skips_completed = bulk.action.preview().skips_completed
 
     def is_left(execution: Execution) -> bool:
+        if skips_completed and execution.outcome is TerminalOutcome.SUCCESS:
+            return False
         return execution.replayed_by_bulk != bulk.request.bulk_id and execution.execution_id not in refused
 
     added = list(filter(is_left, matches))

@@ -77,6 +77,7 @@ async def read_server(request: ApiRequest) -> Response:
             "store": durability.store,
             "durability": durability.level,
             "notices": True,
+            "replay_defaults": True,
             "name": request.principal.name,
             "namespace": request.namespace,
             "roles": sorted(request.principal.roles),

@@ -13,7 +13,6 @@ from flowfabric.contracts.bulk import (
     BulkView,
     DescribeBulkArgs,
     ListBulksArgs,
-    PreviewBulkArgs,
     StartBulkArgs,
     StopBulkArgs,
 )
@@ -36,7 +35,8 @@ class BulkDocument(msgspec.Struct, forbid_unknown_fields=True):
 
     act: BulkAct
     filter: ExecutionFilter
-    keep_journal: bool = False
+    keep_journal: bool | None = None
+    """By default as in the replay of one run, and a filter without a state then skips completed runs."""
     trust_journal: bool = False
     at_once: int | None = None
     reason: Text = ""
@@ -55,7 +55,7 @@ async def start_bulk(request: ApiRequest) -> Response:
     command = StartBulkArgs(bulk_id=bulk_id, namespace=namespace, **fields)
     if is_dry_run:
         check(as_principal(request.principal, command))
-        preview = PreviewBulkArgs(act=command.act, filter=command.filter, as_of=command.as_of)
+        preview = command.preview()
         outcome = await request.engine.execute(preview, namespace=namespace)
         return outcome_response(request, await request.masked(preview, outcome))
     response = outcome_response(request, await request.execute(command))

@@ -50,7 +50,8 @@ class ReplayOptions(msgspec.Struct, forbid_unknown_fields=True):
     reason: str | None = None
     input: msgspec.Raw = NO_VALUE
     input_base64: bytes | None = None
-    keep_journal: bool = False
+    keep_journal: bool | None = None
+    """By default the journal is kept, unless the run has completed or was rolled back."""
     trust_journal: bool = False
     lock: str | None = None
     quota_key: str | None = None
@@ -84,7 +85,7 @@ async def cancel_run(request: ApiRequest) -> Response:
     body_bytes_max=DATA_BODY_BYTES,
 )
 async def replay_run(request: ApiRequest) -> Response:
-    """Replay an ended run, optionally with a new input. Without ``keep_journal``, every step runs again."""
+    """Replay an ended run, optionally with a new input. By default, a failed run keeps its recorded steps."""
     execution_id, options = request.path_id("execution_id"), await request.document(ReplayOptions)
     value = given_call(given_input(options.input, options.input_base64), options.arguments)
     new: Mapping[str, Any] = {}

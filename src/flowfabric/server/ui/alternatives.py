@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 _GONE: Final = (
     "They may have been replayed or deleted since the page was shown. Go back to see the current list."
 )
+_ALL_COMPLETED: Final = (
+    "All matching runs that have ended are completed. To replay them, filter by that state."
+)
 _NO_MATCHES: Final = {
     BulkAct.REPLAY: f"No ended run matches the filter. {_GONE}",
     BulkAct.DELETE: f"No run matches the filter. {_GONE}",
@@ -43,7 +46,8 @@ async def with_alternatives(
     if not (preview.children_left_out or is_kept):
         if preview.count or not preview.exact:
             return dialog
-        return replace(dialog, title=f"Nothing to {act}", text=_NO_MATCHES[act], button="", template="dialog")
+        text = _ALL_COMPLETED if preview.completed_left_out else _NO_MATCHES[act]
+        return replace(dialog, title=f"Nothing to {act}", text=text, button="", template="dialog")
 
     found = await request.read(PreviewParentsArgs(filter=conditions))
     context = {**dialog.context, "found": found, "groups": _failure_groups(found.parents)}

@@ -24,7 +24,7 @@ from flowfabric.server.request import parse_unsigned
 from flowfabric.server.ui.alternatives import with_alternatives
 from flowfabric.server.ui.executions import FILTERS, filter_of, filter_query
 from flowfabric.server.ui.formats import number
-from flowfabric.server.ui.replay_choices import CHECKED_MAX, with_replay_choices
+from flowfabric.server.ui.replay_choices import CHECKED_MAX, keep_journal_of, with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
@@ -71,7 +71,9 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     """
     as_of = request.query_number("as_of", request.now)
     conditions = filter_of(request).at(as_of)
-    preview = await request.read(PreviewBulkArgs(act=bulk_act, filter=conditions))
+    skips_completed = bulk_act is BulkAct.REPLAY
+    counting = PreviewBulkArgs(act=bulk_act, filter=conditions, skips_completed=skips_completed)
+    preview = await request.read(counting)
     namespaces = [request.namespace] if request.namespace else await request.namespaces()
 
     async def act(reason: str) -> FlashMessage:
@@ -86,7 +88,8 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
             namespace=namespaces[0],
             act=bulk_act,
             filter=conditions,
-            keep_journal=request.form.get("journal") == "keep",
+            keep_journal=keep_journal_of(request.form.get("journal")),
+            skips_completed=skips_completed,
             trust_journal=request.form.get("journal") == "trust",
             at_once=at_once,
             reason=reason,
@@ -122,7 +125,9 @@ async def _bulk_dialog(request: PageRequest, bulk_act: BulkAct, text: str) -> Di
     ids = [
         row.execution_id
         for row in listed.executions
-        if row.ended_at is not None and not (row.parent_id and preview.children_left_out)
+        if row.ended_at is not None
+        and not (row.parent_id and preview.children_left_out)
+        and (conditions.state or row.public_state != "completed")
     ]
     is_complete = preview.exact and len(ids) == preview.count
     return await with_replay_choices(request, dialog, ids, is_complete=is_complete)

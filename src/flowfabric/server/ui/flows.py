@@ -19,7 +19,7 @@ from flowfabric.contracts.flows import (
 )
 from flowfabric.server.ui.formats import STATES, look, number
 from flowfabric.server.ui.held_back import HELD_BACK, shown_states
-from flowfabric.server.ui.replay_choices import with_replay_choices
+from flowfabric.server.ui.replay_choices import keep_journal_of, with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Context, Dialog, action, page
 
@@ -121,7 +121,7 @@ async def replay(request: PageRequest) -> Dialog:
         outcome = await request.execute(
             ReplayFlowArgs(
                 flow_id=snapshot.flow_id,
-                keep_journal=journal == "keep",
+                keep_journal=keep_journal_of(journal),
                 trust_journal=journal == "trust",
                 reason=reason,
             )

@@ -15,7 +15,7 @@ from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.server.problems import refused
 from flowfabric.server.ui.forms import PayloadForm
 from flowfabric.server.ui.input_forms import ArgumentsForm
-from flowfabric.server.ui.replay_choices import with_replay_choices
+from flowfabric.server.ui.replay_choices import keep_journal_of, with_replay_choices
 from flowfabric.server.ui.request import FlashMessage, PageRequest
 from flowfabric.server.ui.routing import JOURNAL, Dialog, action
 
@@ -57,7 +57,7 @@ async def replay(request: PageRequest) -> Dialog:
         await request.execute(
             ReplayExecutionArgs(
                 execution_id=run.execution_id,
-                keep_journal=is_held or request.form.get("journal") == "keep",
+                keep_journal=is_held or keep_journal_of(request.form.get("journal")),
                 reason=reason,
                 generation=None if seen is None else run.generation,
                 input_payload=payload,

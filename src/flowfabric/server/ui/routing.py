@@ -28,7 +28,7 @@ Action: TypeAlias = Callable[[PageRequest], Awaitable["Dialog"]]
 Fields: TypeAlias = Mapping[str, tuple[str, ...]]
 
 ROUTES: Final[list[Route]] = []
-JOURNAL: Final = {"journal": ("keep", "clear", "trust")}
+JOURNAL: Final = {"journal": ("default", "keep", "clear", "trust")}
 """The form field of the replay dialogs, which chooses whether to keep the journal."""
 RECENT: Final = "1h"
 """The default time range of the overview page. The navigation bar counts failures over the same range."""
