@@ -23,7 +23,6 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
-from weakref import ref
 
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of, frames_ended_by
@@ -34,7 +33,9 @@ from flowfabric.util.blocks import transparent_context
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Mapping
     from types import FrameType
+    from weakref import ref
 
+    from flowfabric.errors import InvalidInput
     from flowfabric.reruns.awaits import Framework
     from flowfabric.reruns.interrupts import Unwinding
     from flowfabric.reruns.ordering.gate import Gate
@@ -51,9 +52,6 @@ FRAMEWORK: Final = object()
 
 Frameworks move contexts between asyncio tasks, so any task may make calls in such a branch.
 """
-
-_entered: Final[dict[ref[BranchingRun], None]] = {}
-"""The handler runs of this process that have begun and not ended."""
 
 
 class ExitInBranch(BaseException):
@@ -409,22 +407,22 @@ class BranchingRun(HandlerRun):
         runtime: a weak reference to the ``Runtime`` behind the handler's ``task``, if it takes one.
         unwinding: the state of the run since it was first interrupted, or None.
         step_of_thread: the branch of the step that a sync handler's own thread is running, or None.
+        unread_refusals: the refusals of declared steps in the handler's thread pools, until it reads one.
     """
 
     function: Any = None
     runtime: ref[Any] | None = None
     unwinding: Unwinding | None = None
     step_of_thread: Branch | None = None
+    unread_refusals: list[InvalidInput] | None = None
 
     def __enter__(self) -> Self:
         self.root = Branch(self, "", self.caller)
         self._token = active_branch.set(self.root)
-        _entered[ref(self, _forget)] = None
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self.is_over = True
-        del _entered[ref(self)]
         active_branch.reset(self._token)
         if self.root.gate is not None:
             self.root.gate.close()
@@ -436,6 +434,8 @@ class BranchingRun(HandlerRun):
             self.task.uncancel()
             if isinstance(error, asyncio.CancelledError):
                 raise interrupt from None
+        if self.unread_refusals and error is None:
+            raise self.unread_refusals.pop(0)
 
     def forget_starts(self) -> None:
         """Drop the frames that started the running branches, which keep the handler's variables alive."""
@@ -453,16 +453,6 @@ class BranchingRun(HandlerRun):
         if context is None or context.get(current_call) is not None:
             return None
         return context.get(active_branch)
-
-
-def _forget(run: ref[BranchingRun]) -> None:
-    _entered.pop(run, None)
-
-
-def is_any_handler_running() -> bool:
-    """Return whether a handler of this process is running. One that is paused in memory is not."""
-    runs = (reference() for reference in _entered.copy())
-    return any(run is not None and not (run.is_over or run.task.done()) for run in runs)
 
 
 def current_branch() -> Branch | None:

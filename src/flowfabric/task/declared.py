@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import logging
 import threading
 import uuid
 from collections.abc import Callable
@@ -18,20 +17,19 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, Unpack, overloa
 from flowfabric.engine.event_loop import running_loop
 from flowfabric.engine.outages import current_guard
 from flowfabric.errors import InvalidInput
-from flowfabric.reruns.branches import Branch, active_branch, current_tries, is_any_handler_running
+from flowfabric.reruns.branches import Branch, active_branch, current_tries
 from flowfabric.reruns.interrupts import LeaseLostInterrupt
 from flowfabric.reruns.loop.hooks import executor_caller
 from flowfabric.reruns.sync.contexts import THREADS_INHERIT_CONTEXT, is_in_inherited_context
 from flowfabric.task.calls.declared_steps import DeclaredStep, require_fit
 from flowfabric.task.journal.step_options import NO_OPTIONS, step_options
 from flowfabric.task.leases.engine import LeasedEngine
+from flowfabric.task.pool_threads import install_pool_hook, pool_refusals
 from flowfabric.task.process_setup import PoolCall
 from flowfabric.task.step_definitions import ATTRIBUTE, StepDefinition, declared_call, definition_of
 from flowfabric.task.sync import run_declared
 from flowfabric.task.task import start_declared
 from flowfabric.util.arguments import refusal
-from flowfabric.util.user_warnings import warn
-from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -40,8 +38,6 @@ if TYPE_CHECKING:
     from flowfabric.task.runtime import Runtime
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-log = logging.getLogger("flowfabric.worker")
 
 _plain_key: Final[ContextVar[str | None]] = ContextVar("flowfabric_plain_step_key", default=None)
 are_steps_plain: Final = ContextVar("flowfabric_are_steps_plain", default=False)
@@ -115,6 +111,7 @@ def step(
         if is_async:
             _mark_as_coroutine_function(declared)
         setattr(declared, ATTRIBUTE, definition)
+        install_pool_hook(_current_branch, _refuse_in_pool)
         return declared
 
     return declare if function is None else declare(function)
@@ -274,24 +271,12 @@ def _require_no_run(definition: StepDefinition) -> None:
     has_own_context = not (THREADS_INHERIT_CONTEXT and is_in_inherited_context())
     if has_own_context and isinstance(current_guard.get(), LeasedEngine):
         _refuse(definition, "a dependency's provider", "Call it from the handler")
-    if is_any_handler_running() and _is_in_bare_pool():
-        warn(
-            log,
-            Code.STEP_IN_THREAD_POOL,
-            f"the step {definition.name!r} was called in a ThreadPoolExecutor while a handler was running. "
-            "Such a thread has no journal, so this is a plain call, which every re-run repeats",
-            "In a handler, use task.map instead of the pool. Elsewhere, ignore this warning",
-        )
+    if pool_refusals.get() is not None:
+        _refuse_in_pool(definition)
 
 
-def _is_in_bare_pool() -> bool:
-    """Return whether this thread belongs to a pool that has not passed on its caller's context."""
-    frame, modules = inspect.currentframe(), set()
-    while frame is not None:
-        modules.add(frame.f_globals.get("__name__"))
-        frame = frame.f_back
-    is_loops_own = threading.current_thread().name.startswith(("asyncio_", "uvloop_"))
-    return "concurrent.futures.thread" in modules and not (is_loops_own or "asgiref.sync" in modules)
+def _refuse_in_pool(definition: StepDefinition) -> NoReturn:
+    _refuse(definition, "a thread of a ThreadPoolExecutor", "Run it with task.map instead of the pool")
 
 
 def _refuse(definition: StepDefinition, place: str, remedy: str) -> NoReturn:

@@ -33,7 +33,6 @@ class Code(Enum):
     STEPS_UNREACHED = "A run completes without having reached some recorded steps."
     STEP_OVERRAN = "A step could not be stopped at its time limit."
     STEP_BLOCKS_LOOP = "A plain function that is a step of an async handler has held up the event loop."
-    STEP_IN_THREAD_POOL = "A declared step was called in a bare thread pool while a handler was running."
     LOOP_BLOCKED = "Code has blocked a worker's event loop for seconds."
     WORK_OUTSIDE_STEP = "A run is suspended while code outside steps is busy, so that code starts again."
     INTERRUPT_SWALLOWED = "A handler has caught the interrupt that should have stopped it."

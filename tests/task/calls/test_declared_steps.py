@@ -16,6 +16,7 @@ from asgiref.sync import sync_to_async
 
 from flowfabric import Depends, FlowFabric, RunFailed, SyncTask, Task, step, step_key
 from flowfabric.errors import InvalidInput
+from tests.support.editions import earlier_workers
 from tests.support.polling import until
 from tests.support.recordings import debug_both_ways
 from tests.support.simulations import everywhere
@@ -536,27 +537,109 @@ BESIDE_A_HANDLER = {
 
 
 @pytest.mark.parametrize("place", BESIDE_A_HANDLER)
-async def test_only_a_bare_pool_beside_a_running_handler_is_warned_of(ff, sim, place):
+async def test_a_call_beside_a_running_handler_is_plain(ff, sim, place):
     go_on = asyncio.Event()
 
-    @ff.handler(resident=True)
+    @ff.handler
     async def work(task: Task) -> None:
         calls.append("running")
         await go_on.wait()
-        await task.wait_for_signal("go")
 
-    in_pool(key)
     await ff.submit(work)
     await until(lambda: calls)
     await BESIDE_A_HANDLER[place]()
-    warnings = [
-        one for one in sim.warnings if one.code == "step_in_thread_pool" and "task.map" in one.message
-    ]
-    assert len(warnings) == len(sim.warnings) == (place == "a bare pool")
     go_on.set()
     await sim.settle()
-    in_pool(step(name="while it waits")(int))
-    assert sim.warnings == warnings
+    assert sim.warnings == []
+
+
+@step
+def send() -> None:
+    calls.append("send")
+
+
+def unread(function):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(function)
+
+
+IN_A_HANDLERS_POOL = {
+    "the step": lambda: in_pool(send),
+    "its caller": lambda: in_pool(lambda: [send()]),
+    "a pool in a pool": lambda: in_pool(in_pool, lambda: [send()]),
+    "an async step": lambda: in_pool(lambda: asyncio.run(key_later())),
+    "the step, unread": lambda: unread(send),
+    "its caller, unread": lambda: unread(lambda: [send()]),
+}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("way", IN_A_HANDLERS_POOL)
+async def test_a_call_in_a_handlers_pool_fails_the_run(ff, sim, way, is_async):
+    def work(task: SyncTask) -> None:
+        IN_A_HANDLERS_POOL[way]()
+
+    async def work_async(task: Task) -> None:
+        IN_A_HANDLERS_POOL[way]()
+
+    run = await ff.submit(ff.handler(work_async if is_async else work))
+    with pytest.raises(RunFailed, match=r"ThreadPoolExecutor.*task\.map"):
+        await run.result()
+    assert calls == []
+
+
+def after_a_refusal():
+    with pytest.raises(InvalidInput):
+        in_pool(lambda: [send()])
+    send()
+
+
+ALLOWED_POOLS = {
+    "no step": lambda task: in_pool(calls.append, "send"),
+    "the plain function": lambda task: in_pool(send.__wrapped__),
+    "in a step": lambda task: task.step("all", in_pool, send),
+    "in a clean-up": lambda task: task.on_end("all", in_pool, send),
+    "with the context": lambda task: in_pool(contextvars.copy_context().run, send),
+    "task.map": lambda task: task.map(lambda _: send(), [1]),
+    "a refusal that is handled": lambda task: after_a_refusal(),
+}
+
+
+@pytest.mark.parametrize("way", ALLOWED_POOLS)
+async def test_other_uses_of_a_pool_are_not_refused(ff, sim, way):
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        ALLOWED_POOLS[way](task)
+
+    await (await ff.submit(work)).result()
+    assert calls == ["send"]
+
+
+async def test_a_shared_pool_refuses_nothing_for_a_job_or_a_provider_or_outside_a_run(ff, sim):
+    with ThreadPoolExecutor(1) as pool:
+
+        def paying() -> None:
+            pool.submit(send).result()
+
+        @ff.handler
+        def work(task: SyncTask, _=Depends(paying)) -> None:
+            pool.submit(int).result()
+
+        await (await ff.submit(work)).result()
+        await (await ff.submit(ff.handler(paying))).result()
+        paying()
+    assert calls == ["send"] * 3
+
+
+async def test_a_run_of_an_earlier_release_may_call_a_step_in_its_pool(ff, simulating):
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        in_pool(send)
+
+    with earlier_workers():
+        async with simulating(ff):
+            await (await ff.submit(work)).result()
+    assert calls == ["send"]
 
 
 async def test_a_pool_that_is_given_the_context_has_the_journal(ff, sim):
