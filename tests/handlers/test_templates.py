@@ -2,6 +2,7 @@
 
 import enum
 import json
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import NamedTuple, TypedDict
@@ -20,6 +21,7 @@ from flowfabric.engine.operations.lists import load_one
 from flowfabric.errors import InvalidInput
 from flowfabric.worker.declarations import declaration_of
 from tests.app.clients import stranger
+from tests.support.editions import earlier_workers
 from tests.support.simulations import everywhere
 
 ACCOUNT = Template("account/{account}")
@@ -365,7 +367,7 @@ async def test_an_accepted_run_that_cannot_fill_the_template_fails_with_the_caus
 
 @pytest.mark.central
 @pytest.mark.parametrize(
-    ("text", "is_warned"),
+    ("text", "is_refused"),
     [
         ("cart/{cart}", True),
         ("{cart.owner}/items", True),
@@ -373,12 +375,29 @@ async def test_an_accepted_run_that_cannot_fill_the_template_fails_with_the_caus
         *((text, False) for text in ("{{cart}}", '{"cart": 1}', "{cart", "cart}")),
     ],
 )
-async def test_a_fixed_key_with_a_parameter_in_braces_is_reported(ff, sim, text, is_warned):
+async def test_a_fixed_key_with_a_parameter_in_braces_is_refused(ff, sim, text, is_refused):
     async def add(task: Task, cart: str): ...
 
+    refusal = pytest.raises(InvalidInput, match="Template") if is_refused else nullcontext()
     await ff.create_quota("carts", max_concurrent=1)
-    ff.handler(name="declared", lock=text)(add)
-    await ff.submit(ff.handler(name="locked")(add), "ada", lock=text)
-    await ff.submit(ff.handler(name="limited", quota="carts")(add).bind("ada"), quota_key=text)
+    with refusal:
+        ff.handler(name="declared", lock=text)(add)
+    with refusal:
+        await ff.submit(ff.handler(name="locked")(add), "ada", lock=text)
+    with refusal:
+        await ff.submit(ff.handler(name="limited", quota="carts")(add).bind("ada"), quota_key=text)
     await ff.submit(ff.handler(name="filled", lock=Template("cart/{cart}"))(add), "{cart}")
-    assert [code for code, _ in sim.warnings] == ["key_not_a_template"] * 3 * is_warned
+    assert await ff.runs().count() == (1 if is_refused else 3)
+
+
+async def test_a_run_of_an_earlier_release_may_submit_with_such_a_key(ff, simulating):
+    @ff.handler
+    async def add(cart: str): ...
+
+    @ff.handler
+    async def shop(task: Task):
+        await task.call(add, "ada", lock="cart/{cart}")
+
+    with earlier_workers():
+        async with simulating(ff):
+            await (await ff.submit(shop)).result()

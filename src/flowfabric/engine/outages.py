@@ -117,6 +117,10 @@ class OutageGuard(Protocol):
     def submitter_id(self) -> str:
         """The id of the execution whose handler makes the calls."""
 
+    @property
+    def has_earlier_rules(self) -> bool:
+        """Whether that execution ends by the rules of an earlier release; see ``ClaimedWork``."""
+
     def covers(self, engine: object) -> bool:
         """Return whether calls to this engine are currently retried."""
 

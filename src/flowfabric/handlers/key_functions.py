@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeGuard
 from uuid import UUID
@@ -16,15 +15,11 @@ from flowfabric.errors import InvalidInput
 from flowfabric.handlers.signatures import POSITIONAL, VARIADIC
 from flowfabric.handlers.templates import Template, TemplateKey
 from flowfabric.util.arguments import refusal, require
-from flowfabric.util.user_warnings import warn
-from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from flowfabric.handlers.parameters import Parameters
-
-log = logging.getLogger("flowfabric")
 
 _FIELD: Final = re.compile(r"(?<!\{)\{(\w+)[\w.]*\}")
 
@@ -158,22 +153,20 @@ def handler_lock(
 ) -> str | KeyFunction | TemplateKey | None:
     """Return a handler's fixed lock, or its function or template, matched to the parameters."""
     if given is None or isinstance(given, str):
-        warn_of_fixed_key("lock", given, kind, parameters)
+        refuse_unfilled_key("lock", given, kind, parameters)
         return given
     return computed_key("lock", given, parameters)
 
 
-def warn_of_fixed_key(option: str, key: object, kind: str, parameters: Parameters) -> None:
-    """Warn if a fixed lock name or quota key has a parameter's name in braces, as only a template would."""
+def refuse_unfilled_key(option: str, key: object, kind: str, parameters: Parameters) -> None:
+    """Raise ``InvalidInput`` if a fixed lock name or quota key has a parameter's name in braces."""
     fields = _FIELD.findall(key) if isinstance(key, str) else ()
     if name := next((name for name in fields if name in parameters.named), None):
-        warn(
-            log,
-            Code.KEY_NOT_A_TEMPLATE,
+        raise InvalidInput(
             f"{option}= of the handler {kind!r} has its parameter {name!r} in braces, but is a fixed text, "
-            "which all these runs share",
-            f"To fill it in, give the handler {option}=Template(...) with that text",
-            handler=kind,
+            f"which all these runs would share. To fill it in, give the handler {option}=Template(...) with "
+            "that text.",
+            field=option,
         )
 
 

@@ -58,7 +58,6 @@ class Code(Enum):
     CRON_BOTH_DAYS = "A `Cron` restricts both day fields, and so runs when either matches."
     SCHEDULE_TIME_DROPPED = "A schedule's `catch_up` has dropped a due time."
     LOCK_COMPUTED_LATE = "A worker computes the lock of a run by name, so later runs may overtake that run."
-    KEY_NOT_A_TEMPLATE = "A fixed lock name or quota key has a parameter's name in braces."
     LIMIT_LIFTED = "A submission's `timeout_policy` removes a limit of its handler."
     SETTING_IGNORED = "An option of the app, an environment variable or a password file has no effect."
     RETENTION_SHORTER = "No periods are stored, and a process removes runs earlier than a live worker would."

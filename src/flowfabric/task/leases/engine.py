@@ -277,6 +277,11 @@ class LeasedEngine:
         """The execution's id; see ``OutageGuard``."""
         return self.lease.claim.execution_id
 
+    @property
+    def has_earlier_rules(self) -> bool:
+        """Whether the execution ends by the rules of an earlier release; see ``OutageGuard``."""
+        return self.lease.claim.has_earlier_rules
+
     def covers(self, engine: object) -> bool:
         """Return whether this handler retries calls to ``engine`` in an outage; see ``OutageGuard``."""
         return engine is self.engine and (self.lease.is_open or self.lease.stop_reason is not None)
