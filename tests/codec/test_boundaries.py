@@ -329,15 +329,6 @@ def test_a_dataclass_that_was_read_is_written_with_its_defaults():
     assert encode_value(orders)[0] == b'{"a":[{"cents":1,"currency":"EUR"}]}'
 
 
-async def test_an_input_for_a_handler_without_parameters_is_reported_once(ff, sim, caplog):
-    @ff.handler
-    async def ticking() -> None: ...
-
-    for run in await ff.submit_many(ticking, [1, 2]):
-        await run.result()
-    assert caplog.text.count("handler 'ticking' takes no input") == 1
-
-
 @pytest.mark.central
 async def test_a_key_that_was_stored_without_marks_still_finds_its_work():
     """Earlier releases wrote a model as they wrote the dict of all its fields."""

@@ -158,7 +158,9 @@ class Callables:
 async def test_any_callable_can_be_a_handler(app: FlowFabric, function: Any, expected: str) -> None:
     app.handler(name="kind")(function)
     async with working(app):
-        assert await (await app.submit("kind", "v")).result(timeout=60) == expected
+        assert (
+            await (await app.submit("kind", "v" if "v" in expected else None)).result(timeout=60) == expected
+        )
 
 
 async def yielding() -> AsyncIterator[int]:

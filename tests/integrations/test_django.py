@@ -223,15 +223,16 @@ def test_wrong_options_are_refused(options):
         FlowFabricBackend("other", {"OPTIONS": options})
 
 
-@pytest.mark.parametrize(("ignored", "count"), [([], 1), (["input_ignored"], 0)])
+@pytest.mark.parametrize(("ignored", "count"), [([], 1), (["options_ignored"], 0)])
 def test_the_option_ignore_warnings_silences_codes(ignored, count):
     app = FlowFabricBackend("quiet", {"OPTIONS": {"ignore_warnings": ignored}}).ff
 
     @app.handler
-    def tick() -> None: ...
+    def tick(task: SyncTask) -> None:
+        task.with_options(retries=1).sleep(1)
 
     with simulate(app) as sim:
-        app.submit("tick", 1).result()
+        app.submit("tick").result()
     assert len(sim.warnings) == count
 
 

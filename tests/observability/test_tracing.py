@@ -117,7 +117,7 @@ async def test_a_handler_that_fails_says_so_without_its_words(stage: Stage) -> N
     app = FlowFabric(store=MemoryStore(), tracing=stage.tracing)
 
     @app.handler
-    async def break_down(task: Task) -> None:
+    async def break_down(task: Task, given: dict) -> None:
         raise ValueError("CANARY")
 
     async with app, working(app):

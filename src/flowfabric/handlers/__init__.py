@@ -34,6 +34,7 @@ from flowfabric.contracts.policy import (
     policy_from_builtins,
 )
 from flowfabric.contracts.schedules import ScheduleTiming
+from flowfabric.core.payloads.input_bindings import NO_INPUT, TAKES_NO_INPUT
 from flowfabric.core.payloads.payload_marks import ARGUMENTS
 from flowfabric.errors import InvalidInput
 from flowfabric.handlers.backoff import warn_if_cut
@@ -297,17 +298,22 @@ class Handler(Generic[P, R]):
                 positional.insert(index, named.pop(name))
         return functools.partial(self.function, *positional, **named)
 
-    def encode_input(self, value: Any) -> tuple[bytes, str]:
+    def encode_input(self, value: Any, *, may_be_ignored: bool = False) -> tuple[bytes, str]:
         """Validate and encode a plain input or a bound call, and return its bytes and their encoding.
+
+        With ``may_be_ignored``, a handler without parameters accepts any input.
 
         Raises:
             InvalidInput: the input does not fit the handler's parameters.
             Unencodable: the input cannot be stored, or part of it would be lost.
         """
         try:
-            return value.encoded(self.kind) if type(value) is BoundCall else self.parameters.encode(value)
+            encoded = value.encoded(self.kind) if type(value) is BoundCall else self.parameters.encode(value)
         except Undecodable as error:
             raise _misfit(self.kind, error) from None
+        if self.parameters.is_empty and not (may_be_ignored or encoded[0] in NO_INPUT):
+            raise _misfit(self.kind, Undecodable(TAKES_NO_INPUT))
+        return encoded
 
 
 class BoundCall(Generic[R]):
@@ -449,6 +455,7 @@ def failure_hook(hook: object) -> FailureHook | None:
     expected = None if single is None else hook.parameters.type_of(single)
     if not hook.parameters.is_empty and (typing.get_origin(expected) or expected) not in _FAILURE_TYPES:
         raise refusal("on_failure", hook.kind, "a handler whose input is one Failure, such as Failure[int]")
+    hook.parameters.is_hook = True
     return FailureHook(kind=hook.kind, lane_id=hook.lane)
 
 

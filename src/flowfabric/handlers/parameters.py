@@ -75,12 +75,15 @@ class Parameters:
         single: the parameter that takes a plain input, or None if a plain input lists the arguments.
         binding: how a new plain input fills the parameters.
         others: the name of the ``**kwargs`` parameter, if there is one.
-        is_empty: whether there are no parameters at all. Such a handler ignores a plain input.
+        is_empty: whether there are no parameters at all. Such a handler ignores a stored input.
+        is_hook: whether the handler has been named as a failure hook, which need not take its input.
         fields: the parameters whose default comes from a field specifier, such as ``Field(3)``.
 
     Raises:
         TypeError: the task parameter has the wrong class, or a required argument could never be decoded.
     """
+
+    is_hook = False
 
     def __init__(
         self, function: Callable[..., Any], kind: str, dependencies: Container[str], *, is_async: bool | None
@@ -343,7 +346,9 @@ class Parameters:
                     self._warn_of_lost_type(self.single, value)
                 return encoded
             return self._checked(*encode_value(value, self._form_of(self.single, encode_value, value)))
-        if self.is_empty or value is None:
+        if self.is_empty:
+            return encode_value(value)
+        if value is None:
             payload, encoding = encode_value(value)
             self.decode(payload, encoding)
             return payload, encoding
@@ -470,7 +475,9 @@ class Parameters:
         return [name for name in given if (own := self._constraints_of(name)) and own.runs_code]
 
     def _warn_of_ignored_input(self) -> None:
-        problem = f"handler {self._kind!r} takes no input, so the submitted input is ignored"
+        if self.is_hook:
+            return
+        problem = f"handler {self._kind!r} takes no input, so the run's stored input is ignored"
         warn(
             log,
             Code.INPUT_IGNORED,

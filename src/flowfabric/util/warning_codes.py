@@ -18,7 +18,7 @@ class Code(Enum):
     VALUE_NOT_RECORDED = "A computed argument or an agent's output cannot be recorded, and may differ later."
     ARGUMENT_CHANGED = "A step has changed its plain arguments, so a re-run lacks that change."
     ERROR_DATA_LOST = "A step's exception is stored without some of its attributes."
-    INPUT_IGNORED = "A handler that takes no input was given one."
+    INPUT_IGNORED = "A run has a stored input, but its handler takes none."
     SCHEMA_NOT_ENFORCED = "A wait's `schema` has keywords that are not checked."
     CODEC_SKIPPED = "A database step's result is stored without an async codec."
     VARIABLE_NOT_CARRIED = "A carried context variable does not reach a pool process."

@@ -9,7 +9,16 @@ from msgspec.structs import replace
 from flowfabric import errors
 from flowfabric.contracts.inputs import InputBinding
 from flowfabric.core.payloads.call_digests import declared_names
-from flowfabric.core.payloads.input_bindings import UNBOUND, Input, Signature, misfit, new_binding
+from flowfabric.core.payloads.coded_payloads import coded_header
+from flowfabric.core.payloads.input_bindings import (
+    NO_INPUT,
+    TAKES_NO_INPUT,
+    UNBOUND,
+    Input,
+    Signature,
+    misfit,
+    new_binding,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -19,15 +28,19 @@ if TYPE_CHECKING:
 
 
 def require_fitting_input(
-    declarations: Sequence[HandlerDeclaration], args: CreateExecutionArgs
+    declarations: Sequence[HandlerDeclaration], args: CreateExecutionArgs, *, may_be_ignored: bool = False
 ) -> InputBinding:
     """Validate a submission's input, which one of the declarations must accept, and return its binding.
+
+    With ``may_be_ignored``, a handler without parameters accepts any input.
 
     Raises:
         InvalidInput: no declaration accepts the input. The message gives the first declaration's error.
     """
     own = None if args.input_binding == UNBOUND else args.input_binding
     binding, problem = _read(declarations, input_of(args), own)
+    if declarations and not may_be_ignored and _is_ignored(declarations, args):
+        problem = TAKES_NO_INPUT
     if problem is not None:
         rule = f"handler {args.execution_kind!r} cannot take it: {problem}"
         raise errors.InvalidInput(field="input", rule=rule, rule_is="problem")
@@ -52,6 +65,15 @@ def declared_signature(declaration: HandlerDeclaration) -> Signature:
         binding = InputBinding(positional=tuple(names.positional), lists_arguments=True) if names else UNBOUND
         binding = replace(binding, is_optional=declaration.input_is_optional)
     return Signature(binding, schema, schema if binding.lists_arguments else declaration.arguments_schema)
+
+
+def _is_ignored(declarations: Sequence[HandlerDeclaration], args: CreateExecutionArgs) -> bool:
+    """Return whether a submission is known to have an input, for which no declaration has a parameter."""
+    for declaration in declarations:
+        if (binding := declaration.input_binding) is None or binding.positional or binding.lists_arguments:
+            return False
+    payload = args.input_payload
+    return b"".join(payload.split()) not in NO_INPUT and not coded_header(payload, args.payload_encoding)
 
 
 def _read(

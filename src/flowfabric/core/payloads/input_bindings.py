@@ -24,6 +24,8 @@ UNBOUND: Final = InputBinding(is_checked=False)
 """The binding of an input whose handler has not published its parameters yet."""
 NO_INPUT: Final = (b"null", b"", b"{}")
 """The payloads that list no arguments."""
+TAKES_NO_INPUT: Final = "it has no parameters. Give it one, or submit no input"
+"""The problem of any other payload for a handler without parameters."""
 
 
 class Signature(NamedTuple):

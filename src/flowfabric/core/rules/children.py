@@ -36,7 +36,7 @@ from flowfabric.contracts.children import (
 )
 from flowfabric.contracts.executions import CreateExecutionArgs, ReplayExecutionArgs
 from flowfabric.contracts.ids import OPERATOR_OVERRIDE
-from flowfabric.contracts.journal import JournalKind
+from flowfabric.contracts.journal import EDITION, JournalKind
 from flowfabric.contracts.limits import (
     BUDGETS_PER_EXECUTION_MAX,
     CHILD_DEPTH_MAX,
@@ -259,7 +259,7 @@ def _declared(
         raise errors.InvalidInput(
             field="namespace", value=creation.namespace, rule="that of the parent", rule_is="condition"
         )
-    creation = with_declaration(work, creation)
+    creation = with_declaration(work, creation, may_be_ignored=parent.edition < EDITION)
     if creation.lock is not None and not detach:
         refuse_lock_of_ancestor(work, parent, creation.lock)
     return creation

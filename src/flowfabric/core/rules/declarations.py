@@ -85,10 +85,13 @@ def declarations_in_force(work: Work, namespace: str, kind: str) -> Sequence[Han
     return () if record is None else record.in_force
 
 
-def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionArgs:
+def with_declaration(
+    work: Work, args: CreateExecutionArgs, *, may_be_ignored: bool = False
+) -> CreateExecutionArgs:
     """Fill in a submission's lane, priority, policy, keys and overlap from the newest declaration.
 
-    The submission's input is validated too, and bound to the declared parameters.
+    The submission's input is validated too, and bound to the declared parameters; see
+    ``require_fitting_input``.
 
     Raises:
         InvalidInput: no current declaration accepts the input, or it does not fill a template.
@@ -98,7 +101,8 @@ def with_declaration(work: Work, args: CreateExecutionArgs) -> CreateExecutionAr
     work.require_namespace(args.namespace)
     declarations = declarations_in_force(work, args.namespace, args.execution_kind)
     if DeclaredPart.INPUT in parts:
-        args = replace(args, input_binding=require_fitting_input(declarations, args))
+        binding = require_fitting_input(declarations, args, may_be_ignored=may_be_ignored)
+        args = replace(args, input_binding=binding)
     else:
         args = with_binding(work, args)
     if not declarations:

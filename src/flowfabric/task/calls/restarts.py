@@ -79,7 +79,7 @@ def _with_input(runtime: Runtime, value: Any) -> NextRound:
             f"A run of {handler.kind!r} cannot restart as {value.handler.kind!r}. Submit a new run instead.",
             field="restart",
         )
-    data, encoding = handler.encode_input(value)
+    data, encoding = handler.encode_input(value, may_be_ignored=runtime.claim.has_earlier_rules)
     if not runtime.leased.has_codecs:
         require_size(data, PAYLOAD_BYTES_MAX, "the input")
     _require_same_keys(handler, runtime.claim, data, encoding)
