@@ -1,20 +1,23 @@
 """Handlers, steps and branches have their own Flask contexts, and views need not start the app."""
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from flask import Flask, current_app, has_app_context
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import make_url
+from sqlalchemy import make_url, text, update
+from sqlalchemy.orm import object_session
 
 import flowfabric
-from flowfabric import Depends, SyncTask, Task, step
+from flowfabric import Depends, RunFailed, SyncTask, Task, step
 from flowfabric.errors import UnusableConnection
 from flowfabric.integrations.flask import init_app
 from flowfabric.integrations.sqlalchemy import once, step_table, within
 from flowfabric.sync import FlowFabric
 from flowfabric.testing import crash_at_each_step, simulate
+from tests.support.editions import earlier_workers
 from tests.support.postgres import server
 
 pytestmark = pytest.mark.library
@@ -24,6 +27,7 @@ db = SQLAlchemy()
 
 class FlaskRow(db.Model):
     id = db.Column(db.Integer, primary_key=True)
+    note = db.Column(db.String)
 
 
 def create_app(ff, database):
@@ -318,7 +322,6 @@ OWN_SESSIONS = {
     "a read before a step": (lambda task: [read(), task.step("a", int), task.step("b", int)], [HELD]),
     "a read before a branch": (lambda task: [read(), task.gather(lambda: task.step("a", int))], [HELD]),
     "a read in a branch": (lambda task: task.gather(lambda: [read(), task.step("a", int)]), [HELD]),
-    "a row for a step": (lambda task: task.step("change", change, read()), [HELD, UNSAVED]),
     "no commit": (lambda task: db.session.add(FlaskRow()), [UNSAVED]),
     "only a flush": (lambda task: [db.session.add(FlaskRow()), db.session.flush()], [UNSAVED]),
     "a deletion in a branch": (lambda task: task.gather(lambda: db.session.delete(read())), [UNSAVED]),
@@ -375,8 +378,127 @@ def test_so_is_that_of_an_async_handlers_dependency_and_its_step_that_blocks(ff,
         await task.step("change", change, row)
 
     with simulate(ff) as sim:
+        with pytest.raises(RunFailed, match="unsaved changes"):
+            ff.submit(work).result()
+        assert [one.code for one in sim.warnings] == [HELD, "step_blocks_loop"]
+
+
+def note(row, value="step"):
+    row.note = value
+
+
+def note_in_step(task, row):
+    task.step("a", lambda: note(row))
+
+
+def note_and_fail_once(row):
+    is_first = row.note is None
+    note(row)
+    if is_first:
+        raise ValueError("once")
+
+
+def write_beside_a_step(task, row):
+    has_begun, has_written = threading.Event(), threading.Event()
+    task.gather(
+        lambda: task.step("a", lambda: has_begun.set() or has_written.wait(30)),
+        lambda: [has_begun.wait(30), note(row, "handler"), has_written.set()],
+    )
+
+
+CHANGE_ALL = update(FlaskRow).values(note="step")
+LOST_WRITES = {
+    "a row": lambda task, row: task.step("a", change, row),
+    "a closure": lambda task, row: task.step("a", lambda: note(row)),
+    "a changed row": lambda task, row: [note(row, "handler"), task.step("a", note, row)],
+    "a flush": lambda task, row: task.step("a", lambda: note(row) or object_session(row).flush()),
+    "a deletion": lambda task, row: task.step("a", db.session().delete, row),
+    "a new row": lambda task, row: task.step("a", db.session().add, FlaskRow()),
+    "a statement": lambda task, row: task.step("a", lambda: object_session(row).execute(CHANGE_ALL).rowcount),
+    "a branch": lambda task, row: task.map(lambda one: task.step("a", note, one), [row]),
+    "a branch's own row": lambda task, _: task.gather(lambda: note_in_step(task, read())),
+    "a retry": lambda task, row: task.with_options(retries=3, backoff=0).step("a", note_and_fail_once, row),
+}
+SAVED_WRITES = {
+    "a read": lambda task, row: task.step("a", lambda: row.id),
+    "an equal value": lambda task, row: task.step("a", note, row, None),
+    "a query": lambda task, row: task.step("a", lambda: object_session(row).scalar(text("SELECT 1"))),
+    "a commit": lambda task, row: task.step("a", lambda: note(row) or object_session(row).commit()),
+    "a rollback": lambda task, row: task.step("a", lambda: note(row) or object_session(row).rollback()),
+    "a merged row": lambda task, row: task.step(
+        "a", lambda: note(db.session.merge(row)) or db.session.commit()
+    ),
+    "a detached row": lambda task, row: [db.session.close(), task.step("a", note, row)],
+    "the handler's change": lambda task, row: [note(row, "handler"), task.step("a", lambda: row.id)],
+    "a flush of the handler's changes": lambda task, row: [
+        [note(row, "handler"), db.session.add(FlaskRow())],
+        task.step("a", lambda: object_session(row).query(FlaskRow).count()),
+    ],
+    "a change beside the step": write_beside_a_step,
+}
+
+
+@pytest.mark.usefixtures("_row")
+@pytest.mark.parametrize("name", LOST_WRITES | SAVED_WRITES)
+def test_a_step_fails_for_good_only_if_it_leaves_writes_in_its_handlers_session(ff, name):
+    @ff.handler(retries=2)
+    def work(task: SyncTask) -> None:
+        (LOST_WRITES | SAVED_WRITES)[name](task, read())
+        db.session.commit()
+
+    with simulate(ff):
+        view = ff.submit(work).wait()
+    assert (view.public_state, view.total_attempt_count) == (
+        "failed" if name in LOST_WRITES else "completed",
+        1,
+    )
+    assert ("unsaved changes" in view.failure_reason) == (name in LOST_WRITES)
+
+
+@pytest.mark.usefixtures("_row")
+def test_an_async_handler_may_write_while_a_step_runs_in_another_task(ff):
+    @ff.handler
+    async def work(task: Task) -> None:
+        row, has_begun, has_written = read(), asyncio.Event(), asyncio.Event()
+
+        async def wait() -> None:
+            has_begun.set()
+            await has_written.wait()
+
+        waiting = asyncio.ensure_future(task.step("a", wait))
+        await has_begun.wait()
+        note(row, "handler")
+        has_written.set()
+        await waiting
+        db.session.commit()
+
+    with simulate(ff):
         ff.submit(work).result()
-        assert [one.code for one in sim.warnings] == [HELD, "step_blocks_loop", UNSAVED]
+
+
+def test_a_step_may_write_to_the_session_that_a_provider_commits(ff, app):
+    def session():
+        yield db.session()
+        db.session.commit()
+
+    @ff.handler
+    def work(task: SyncTask, own=Depends(session)) -> None:
+        task.step("add", own.add, FlaskRow())
+
+    with simulate(ff), app.app_context():
+        ff.submit(work).result()
+        assert FlaskRow.query.count() == 1
+
+
+@pytest.mark.usefixtures("_row")
+def test_a_run_of_an_earlier_release_is_only_warned_of_a_steps_writes(ff):
+    @ff.handler
+    def work(task: SyncTask) -> None:
+        task.step("change", change, read())
+
+    with earlier_workers(), simulate(ff) as sim:
+        ff.submit(work).result()
+        assert [one.code for one in sim.warnings] == [HELD, UNSAVED]
 
 
 def test_an_app_may_commit_when_its_context_is_torn_down(ff, app):

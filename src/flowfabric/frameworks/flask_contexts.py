@@ -35,7 +35,7 @@ def step_in_app_context(
     """
     if (app := flask_app.get()) is None:
         return function
-    warn_of_held_connection(app, describe)
+    warn_of_held_connection(describe)
     if function.func is asyncio.to_thread and function.args:
         inner = partial(function.args[0], *function.args[1:], **function.keywords)
         return partial(asyncio.to_thread, _call, app, inner)

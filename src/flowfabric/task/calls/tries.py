@@ -45,6 +45,7 @@ from flowfabric.reruns.sync.threads import run_branch_in_thread, uninterrupted
 from flowfabric.task.calls.backoff import hint_ms
 from flowfabric.task.calls.blocking_steps import COUNTED_S, count_blocking_call
 from flowfabric.task.calls.children import cancel_children_of
+from flowfabric.task.calls.session_writes import FLASK_SQLALCHEMY, refusing_unsaved
 from flowfabric.task.calls.step_warnings import warn_of_late_success
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.journal.failures import Cleanup, is_out_of_budget, leaves
@@ -60,6 +61,7 @@ from flowfabric.util.warning_codes import Code
 if TYPE_CHECKING:
     from types import FrameType
 
+    from flowfabric.task.calls.session_writes import TryOnce
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
@@ -135,7 +137,12 @@ class Tries:
         journal, outer, has_undo = self._journal, self._call.log, self._call.has_undo
         assert outer is not None
         shielded = journal.shielded if self._options.shield and journal.claim.rollback is None else None
-        try_once = self._try_once if journal.tracing is None else self._try_in_span
+        plain: TryOnce = self._try_once if journal.tracing is None else self._try_in_span
+        try_once = (
+            refusing_unsaved(plain, self._runtime, self._call, self.describe)
+            if FLASK_SQLALCHEMY in sys.modules
+            else plain
+        )
         while True:
             if self._next_at is not None:
                 await self._until_next_try(self._next_at)
