@@ -366,7 +366,7 @@ async def test_a_timeout_stays_fired_when_a_deployment_adds_calls_before_it(sim,
             await task.step("refund", did.append, "refund")
             await task.sleep(HOUR)
 
-        return app_of(order)
+        return app_of(order, strict=addition != "step")  # Otherwise an inserted step holds the run back.
 
     run = await begin(sim, order_with(None))
     await sim.deploy(order_with(added))
