@@ -226,10 +226,10 @@ def two_branches(first_words, did):
 @pytest.mark.parametrize(
     ("words", "new"), [("a x", ["x"]), ("x a b", ["x"]), ("a", [])], ids=["renamed", "added", "removed"]
 )
-async def test_without_a_version_a_changed_step_changes_nothing_else(sim, did, words, new):
+async def test_without_strictness_a_changed_step_changes_nothing_else(sim, did, words, new):
     run = await begin(sim, app_of(two_branches("a b", did)))
     did.clear()
-    await sim.deploy(app_of(two_branches(words, did)))
+    await sim.deploy(app_of(two_branches(words, did), strict=False))
     assert (await run.result(), did) == ([1, 2], new)
 
 

@@ -19,10 +19,10 @@ both = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"
 def two_runs(ff, sim, rerun):
     """Makes other requests in a re-run, and returns its answers and the number sent, or the hold-back."""
 
-    async def run(first, second, *, stream=False):
+    async def run(first, second, *, stream=False, strict=None):
         site, plans = Site(), [second, first]
 
-        @ff.handler
+        @ff.handler(strict=strict)
         async def ask(task: Task):
             client, answers = site.client(task), []
             for request in plans.pop() if len(plans) > 1 else second:
@@ -49,7 +49,7 @@ OTHERS = pytest.mark.parametrize(
 
 @OTHERS
 async def test_a_request_to_another_address_is_sent(two_runs, other):
-    assert await two_runs(["GET /orders/42"], [other]) == ([other], 1)
+    assert await two_runs(["GET /orders/42"], [other], strict=False) == ([other], 1)
 
 
 @OTHERS
@@ -66,7 +66,7 @@ async def test_a_request_that_a_cache_has_saved_shifts_no_other(two_runs):
 
 async def test_a_request_that_a_cache_no_longer_saves_shifts_no_other(two_runs):
     requests = ["GET /openapi.json", "GET /orders/42"]
-    assert await two_runs(requests[1:], requests) == (requests, 1)
+    assert await two_runs(requests[1:], requests, strict=False) == (requests, 1)
 
 
 async def test_requests_to_several_addresses_may_change_their_order(two_runs):
@@ -77,7 +77,7 @@ async def test_requests_to_several_addresses_may_change_their_order(two_runs):
 @pytest.mark.slow
 @pytest.mark.parametrize("other", ["POST http://other.test/1/charges", "POST /2/charges"])
 async def test_an_effect_is_not_repeated_at_another_address(two_runs, other):
-    assert "Restore the address" in await two_runs(["POST /1/charges"], [other])
+    assert "Restore the address" in await two_runs(["POST /1/charges"], [other], strict=False)
 
 
 @both
@@ -92,7 +92,7 @@ async def test_requests_to_one_address_are_never_swapped(two_runs, form, stream)
 @both
 async def test_a_changed_timestamp_or_prompt_is_accepted(two_runs, stream):
     first = ["POST /ask?at=1 old", "POST /ask?at=2 old"]
-    assert await two_runs(first, ["POST /ask?at=3 new"] * 2, stream=stream) == (first, 0)
+    assert await two_runs(first, ["POST /ask?at=3 new"] * 2, stream=stream, strict=False) == (first, 0)
 
 
 async def test_a_steps_next_try_may_use_another_address(ff, outcome):

@@ -1,7 +1,7 @@
 """The identity of a request, by which a re-run finds its response. It consists of plain hashes.
 
 - The method, host and path are a part of the step's name, so a response never goes to another address.
-- The query and body are the step's arguments. They may change, as a timestamp does, but are never swapped.
+- The query and body are the step's arguments. A deployment may change them, but they are never swapped.
 - The other headers and the credentials are its traits, which matter only in a handler's own threads.
 """
 
