@@ -61,14 +61,19 @@ class BulkProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The cursor for ``Bulk.full_request``, if that has another filter than the request."""
 
 
+class StoredBulkRequest(StartBulkArgs):
+    """A request in the form that releases up to 0.2.0 can read and finish; see ``for_earlier_releases``."""
+
+    keep_journal: bool = False
+
+
 class Bulk(Record):
     """A bulk action: one operation applied to every execution that matches a filter."""
 
     KIND = "bulk"
 
     namespace: str
-    request: StartBulkArgs
-    """The request in the form that releases up to 0.2.0 can finish."""
+    request: StoredBulkRequest
     started_by: str
     started_at: int
     due_at: int

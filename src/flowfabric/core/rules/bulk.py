@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec.structs import asdict
 
 from flowfabric import errors
 from flowfabric.contracts.bulk import (
@@ -19,6 +20,7 @@ from flowfabric.contracts.limits import DAY_MS
 from flowfabric.core.commands import SaveBulkArgs
 from flowfabric.core.projection import project
 from flowfabric.core.records import Bulk, Key, key_for, spread_identity
+from flowfabric.core.records.operators import StoredBulkRequest
 from flowfabric.core.registry import no_subject, rule
 from flowfabric.core.rules.shared.operator_log import log_action
 
@@ -49,8 +51,9 @@ def start_bulk(work: Work, args: StartBulkArgs) -> BulkView:
     """
     work.require_namespace(args.namespace)
     bulk = work.read(Bulk, spread_identity(args.bulk_id))
-    request = args.for_earlier_releases()
-    full_request = args if args.act is BulkAct.REPLAY and args != request else None
+    earlier = args.for_earlier_releases()
+    request = StoredBulkRequest(**asdict(earlier))
+    full_request = args if args.act is BulkAct.REPLAY and args != earlier else None
     if bulk is None:
         bulk = Bulk(
             namespace=args.namespace,
