@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from msgspec import Struct
 
 
-_keeps_unknown: Final = ContextVar("keeps_unknown", default=False)
+_keeps_unknown: Final = ContextVar("flowfabric_keeps_unknown", default=False)
 
 
 class Word(StrEnum):

@@ -20,6 +20,7 @@ from flowfabric.core.journal.roles import Role
 from flowfabric.reruns.branches import is_inside_step, recording
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import uninterrupted
+from flowfabric.reruns.variables import application_variables
 from flowfabric.task.calls.steps import require_recordable
 from flowfabric.task.journal.compensations import Compensation
 from flowfabric.task.leases.lease import Phase
@@ -102,7 +103,8 @@ def _compensation(
     """Return a compensation without a number. It has a digest if that will be stored or compared."""
     journal = runtime.journal
     is_digested = journal_key not in journal.recorded or journal_key in journal.compensations.inherited
-    return Compensation(name, 0, options, call, bound_digest(call, runtime.sources) if is_digested else b"")
+    digest = bound_digest(call, runtime.sources) if is_digested else b""
+    return Compensation(name, 0, options, call, application_variables(), digest)
 
 
 async def _find(runtime: Runtime, journal_key: JournalKey, new: Compensation) -> JournalEntry | None:
@@ -117,9 +119,7 @@ async def _find(runtime: Runtime, journal_key: JournalKey, new: Compensation) ->
             runtime.leased.hold_back(
                 f"{JOURNAL_MISFIT}: the compensation {new.name!r} {CHANGED}. {JOURNAL_REMEDY}"
             )
-    compensations.found[journal_key] = Compensation(
-        new.name, journal.value_of(entry, int), new.options, new.call
-    )
+    compensations.found[journal_key] = new._replace(number=journal.value_of(entry, int))
     return entry
 
 

@@ -48,6 +48,7 @@ from flowfabric.handlers.failures import Ending
 from flowfabric.reruns.branches import active_branch, begin_member
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_branch_in_thread
+from flowfabric.reruns.variables import WithVariables
 from flowfabric.task.calls.registrations import CHANGED, store_registrations
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.journal.entries import attachment_key
@@ -57,6 +58,7 @@ from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
 if TYPE_CHECKING:
+    from flowfabric.task.journal.compensations import Compensation
     from flowfabric.task.runtime import Runtime
 
 log = logging.getLogger("flowfabric.worker")
@@ -171,9 +173,8 @@ async def _run_compensations(
         owner.ending = runtime.ending
         owner.root.cancel_scopes += (owner.journal.compensations.undoing,)
     failed: list[tuple[str, Exception]] = []
-    for journal_key, (name, _, options, call, _) in sorted(
-        compensations.found.items(), key=lambda item: -item[1].number
-    ):
+    for journal_key, compensation in sorted(compensations.found.items(), key=lambda item: -item[1].number):
+        name = compensation.name
         if journal_key in compensations.inherited or await _is_left_to_others(runtime, journal_key):
             continue
         undo_key = _undo_key(runtime, journal_key)
@@ -181,18 +182,14 @@ async def _run_compensations(
         if is_doubtful and (refusal := _refusal_in_doubt(runtime, name)) is not None:
             failed.append((name, refusal))
             continue
-        retried = options if options.states_retries else dataclasses.replace(options, retries=RETRIES)
-        invoke = None if is_async else run_branch_in_thread
         owner = owners.get(journal_key, runtime)
         active_branch.set(owner.root)
         try:
-            await run_step(
+            await run_compensation(
                 owner,
                 undo_key,
-                call,
-                retried,
-                invoke=invoke,
-                role=Role.UNDO,
+                compensation,
+                is_async=is_async,
                 compensation=CompensationState.DONE,
                 doubtful_compensation=compensations.doubtful.get(journal_key, "")
                 if claim.journal_format >= FORMAT_5
@@ -212,6 +209,16 @@ async def _run_compensations(
         names = ", ".join(repr(name) for name, _ in failed)
         subject = "on_end" if claim.has_fixed_result else "the rollback"
         raise ExceptionGroup(f"{subject} could not run {names}", [error for _, error in failed])
+
+
+async def run_compensation(
+    runtime: Runtime, undo_key: JournalKey, one: Compensation, /, *, is_async: bool, **fields: Any
+) -> None:
+    """Run a compensation as a step, with the context variables of its registration; see ``run_step``."""
+    options = one.options if one.options.states_retries else dataclasses.replace(one.options, retries=RETRIES)
+    invoke = None if is_async else run_branch_in_thread
+    step = run_step(runtime, undo_key, one.call, options, invoke=invoke, role=Role.UNDO, **fields)
+    await WithVariables(step, one.variables)
 
 
 def _undo_key(runtime: Runtime, journal_key: JournalKey) -> JournalKey:

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.contracts.leases import ClaimedWork
+    from flowfabric.reruns.variables import Variables
     from flowfabric.task.journal.step_options import StepOptions
 
 
@@ -28,6 +29,8 @@ class Compensation(NamedTuple):
     number: int
     options: StepOptions
     call: functools.partial[Any]
+    variables: Variables
+    """The application's context variables at the time of the call."""
     digest: bytes = b""
     """The digest of its plain data at the time of the call; see ``bound_values``."""
 
