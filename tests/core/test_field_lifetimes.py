@@ -37,6 +37,7 @@ BY_TYPE = {int: 3, str: "planted", bytes: b"planted", tuple[str, ...]: (OTHER_ID
 BY_NAME = {
     "awaited_headroom": (HeadroomWait(budget_id=new_id(), dimension="cents", amount=1),),
     "awaited_values": (AwaitedValue(execution_id=OTHER_ID),),
+    "background_failures": (("'mail'", "OSError"),),
     "blockers": (pause_blocker("planted"),),
     "cancelled_from": LifecyclePhase.SUSPENDED,
     "continuation": Continuation.RETRY,

@@ -115,6 +115,14 @@ class DriftedCall(Value):
     ordinal: Ordinal
 
 
+class BackgroundFailure(Value):
+    """A call whose error has ended a task that the handler did not await."""
+
+    call: Text
+    """The call's name, as messages quote it."""
+    error_class: Name
+
+
 class ProcessUsage(Value):
     """The CPU time and memory used by one try in a subprocess. A killed process reports only its pid."""
 
@@ -285,6 +293,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """See ``JournalEntry.changed_arguments``."""
     is_optional: bool = False
     """See ``JournalEntry.is_optional``."""
+    background_failure: BackgroundFailure | None = None
+    """The failure to report in an event of this name, unless this entry is already recorded."""
 
 
 class RecordSleepArgs(Command[RecordStepResult]):

@@ -54,6 +54,8 @@ def explain(facts: Facts) -> Explanation:
         )
     if facts.left_steps:
         reason = _with_left_steps(reason, facts)
+    if execution.background_failures:
+        reason = _with_background_failures(reason, execution.background_failures)
     if execution.lock is not None:
         reason = _with_lock(reason, facts)
     if execution.overlap is not None and execution.overlap.newest_id:
@@ -134,6 +136,13 @@ def _with_left_steps(reason: Reason, facts: Facts) -> Reason:
     names = tuple(dict.fromkeys(step.own_name for step in facts.left_steps))
     reason = _extended(reason, left_steps_words(facts.left_steps), steps_not_undone=names)
     return replace(reason, advice=f"{LEFT_STEPS_ADVICE} {reason.advice}", names=(*reason.names, *names))
+
+
+def _with_background_failures(reason: Reason, failures: tuple[tuple[str, str], ...]) -> Reason:
+    calls = listing([f"{call} raised {error_class}" for call, error_class in failures])
+    tasks = "tasks that the handler did" if failures[1:] else "a task that the handler did"
+    sentence = f"In {tasks} not await, {calls}."
+    return _extended(reason, sentence, background_failures=tuple(call for call, _ in failures))
 
 
 def _with_drift(reason: Reason, name: str, ordinal: int, count: int) -> Reason:

@@ -645,6 +645,8 @@ class Execution(Record, rename=SHORT_NAMES):
     A release up to 0.2.0 drops the field at its next write, so the execution then ends by that one's rules.
     It has no meaning while ``version`` is 0.
     """
+    background_failures: tuple[tuple[str, str], ...] = ()
+    """The first calls whose errors have ended tasks that nobody awaited, each with its error's class."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -1,11 +1,11 @@
-"""The events in which a worker reports calls that differ from their records, or may be wrong.
+"""The events in which a worker reports calls that differ from their records, may be wrong or went unseen.
 
 An event names its call, and has none of the call's values, which may be secret.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from flowfabric.core.events import Family
 from flowfabric.core.journal.roles import JournalKey, is_digest, unescape
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from flowfabric.core.records import Execution
     from flowfabric.core.work import Work
 
+FAILURES_KEPT: Final = 8
+"""How many background failures an explanation names. Each has its event."""
+
 
 def report_calls(work: Work, execution: Execution, step: RecordStepArgs) -> None:
     """Publish the reports that come with a new journal entry."""
@@ -28,6 +31,11 @@ def report_calls(work: Work, execution: Execution, step: RecordStepArgs) -> None
         publish(work, execution, Family.EXECUTION, "call_changed", call=name, ordinal=ordinal, effect=effect)
     if step.doubtful_compensation:
         publish(work, execution, Family.EXECUTION, "doubtful_compensation", call=step.doubtful_compensation)
+    if (failure := step.background_failure) is not None:
+        execution = work.edit(execution)
+        call, error_class = failure.call, failure.error_class
+        execution.background_failures = (*execution.background_failures, (call, error_class))[:FAILURES_KEPT]
+        publish(work, execution, Family.EXECUTION, "background_failure", call=call, error_class=error_class)
     for name, ordinal in _with_full_names(work, execution, step.drifted_calls):
         execution = work.edit(execution)
         execution.drift_count += 1

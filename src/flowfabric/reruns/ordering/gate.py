@@ -144,6 +144,11 @@ class Gate:
         )
 
     @property
+    def open_calls(self) -> list[Call]:
+        """The calls that the gate's code has made, and that have not returned."""
+        return [] if self.log is None else list(self._arrivals.calls.values())
+
+    @property
     def is_replaying(self) -> bool:
         """Whether the gate's code may still be on its way to calls that an earlier run has made."""
         return not self.is_closed and (self.log is None or self._may_repeat or bool(self.order.ahead))

@@ -137,7 +137,7 @@ async def map_items(
     )
     with steps.registering():
         async with journal.call(journal_key) as map_call:
-            map_call.arguments = steps.whole
+            map_call.arguments, map_call.is_step = steps.whole, True
             map_call.on_handled, map_call.on_cancel = group.close, functools.partial(group.give_up, map_call)
             try:
                 await map_call.raise_stored_failure()
@@ -237,6 +237,7 @@ class Group:
         winners = sorted(self._results)
         with self._closed_on_failure():
             async with journal.call(self.journal_key) as call:
+                call.is_brief = True
                 if entry is None:
                     await self._runtime.begin()
                     await journal.record_value(
@@ -384,6 +385,7 @@ class Group:
 
         async with self._journal.call((self._path + GROUP_STOP_SUFFIX, 0), is_optional=True) as call:
             assert call.log is not None
+            call.is_brief = True
             if call.gated is call:
                 call.moment = LAST
                 call.log.gate.stop_looking(call)

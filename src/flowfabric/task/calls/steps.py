@@ -132,6 +132,7 @@ async def run_step(
     # Leaving this block waits for the step's place in the event order, and then delivers the result or
     # exception to the handler. If `call` was passed in, `as call` rebinds it to the same object.
     async with call or journal.call(journal_key) as call:  # noqa: PLR1704
+        call.is_step = role is Role.STEP
         if options.shield and not is_compensation:
             call.shield(has_undo=register is not None)
 

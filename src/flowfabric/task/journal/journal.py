@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
+    from flowfabric.task.journal.background_steps import BackgroundSteps
     from flowfabric.task.journal.deployment import Deployment
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
@@ -79,6 +80,7 @@ class Journal(Entries):
         retried: the key of the latest failed try of each open step that has one, by the step's key.
         returned_failures: the failures that integrations have passed on, if there are any.
         shielded: the shielded steps, if this run has reached one or an earlier run may have left one.
+        background: the wait for other tasks' steps, while a handler that has returned is in it.
         version: the handler's version, if it has one.
         is_strict: whether a broken contract holds the run back.
         holds_slips: whether the checks that a run of an earlier edition is spared do so; see ``slips``.
@@ -93,6 +95,7 @@ class Journal(Entries):
     slip: Slip | None = None
     returned_failures: ReturnedFailures | None = None
     shielded: ShieldedSteps | None = None
+    background: BackgroundSteps | None = None
 
     def __init__(
         self,
@@ -568,6 +571,9 @@ class JournalCall(Call):
         shielded_at: the value of ``next_tick`` when the call was made, if it is a shielded step.
         has_undo: whether it is a step that registers its own compensation.
         precedes_registration: whether this run has recorded the call, a shielded step or a note after one.
+        is_step: whether the call is a step, or a ``map`` of steps.
+        is_brief: whether it is a group's own call, which never waits.
+        ended: a future to resolve when the call ends.
     """
 
     branch: Branch
@@ -583,7 +589,8 @@ class JournalCall(Call):
     """A step's function with its arguments, if the step has no result yet."""
     follows: Sequence[OpenStep] = ()
     shielded_at = 0
-    has_undo = precedes_registration = False
+    has_undo = precedes_registration = is_step = is_brief = False
+    ended: Join | None = None
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -607,6 +614,10 @@ class JournalCall(Call):
         if has_undo:
             assert self._journal_key is not None
             shielded.begin_with_undo(self._journal_key, self.branch, self, self.gated)
+
+    def shown(self) -> str:
+        """Return the call's name as messages quote it."""
+        return self.key if self._journal_key is None else self._journal.shown(self._journal_key)
 
     @property
     def gated(self) -> JournalCall:
@@ -668,6 +679,8 @@ class JournalCall(Call):
                 self.branch.note_cancelled_call()
                 journal.compensations.note_cancelled_call(self.branch)
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
+            if self.ended is not None:
+                self.ended.wake()
             if self.is_journalled:
                 journal.run.leave_step(self.task)
             if log is not None and is_gated:

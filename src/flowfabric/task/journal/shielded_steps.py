@@ -139,8 +139,11 @@ class ShieldedSteps:
         """Take note that the handler goes on without the result of a step that has registered."""
         self._withheld[journal_key] = None
 
-    async def until_outlasted(self, within: Collection[object] | None = None) -> None:
-        """Wait for the steps with ``undo=`` whose callers are cancelled, in these scopes or in the run."""
+    async def until_outlasted(self, within: Collection[object] | None = None) -> bool:
+        """Wait for the steps with ``undo=`` whose callers are cancelled, in these scopes or in the run.
+
+        Return whether there were any.
+        """
         if returns := [
             returned
             for branch, calls, returned in self._with_undo.values()
@@ -148,6 +151,7 @@ class ShieldedSteps:
             and (within is None or any(scope in within for scope in branch.cancel_scopes))
         ]:
             await asyncio.wait(returns)
+        return bool(returns)
 
     async def complete(self, run: HandlerRun) -> None:
         """Let the cancelled steps of a handler that has returned finish, and warn that their effects stay."""

@@ -317,6 +317,13 @@ class Waits:
         if stay is not None and not timeouts and any(wait.is_short for wait in waits) and stay.is_granted:
             return await self._sleep_here(waits, stay)
 
+        if (background := self._journal.background) is not None:
+            instants.append(await background.stored_limit())
+            if instants[-1] <= self._journal.now_ms:
+                if pause_s := await self._stay(waits, POLL_S_MIN):
+                    background.expire()
+                return pause_s
+
         # No event may be delivered between the following writes and the command that releases the lease.
         for gate_log in list(self._journal.logs.values()):
             await gate_log.save()

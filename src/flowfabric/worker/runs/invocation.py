@@ -37,6 +37,7 @@ from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
 from flowfabric.task.decoded import keep_arguments
+from flowfabric.task.journal.background_steps import finish_background_steps
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
@@ -368,12 +369,16 @@ class Invocation:
         handler = self.handler
         if self._thread is not None:
             function = handler.bound(arguments, named)
-            return await self._thread.run_handler(lambda: call_as_branch_owner(function))
-        if not handler.is_async:
+            value = await self._thread.run_handler(lambda: call_as_branch_owner(function))
+        elif not handler.is_async:
             name = f"flowfabric-handler {self.leased.lease.claim.execution_id}"
-            return await run_in_thread(call_as_branch_owner, handler.bound(arguments, named), name=name)
-        value = handler.bound(arguments, named)() if named else handler.function(*arguments)
-        return await value if inspect.isawaitable(value) else value
+            value = await run_in_thread(call_as_branch_owner, handler.bound(arguments, named), name=name)
+        else:
+            value = handler.bound(arguments, named)() if named else handler.function(*arguments)
+            value = await value if inspect.isawaitable(value) else value
+        if (runtime := self.runtime) and (gate := runtime.root.gate) and gate.code.activity:
+            await finish_background_steps(runtime)
+        return value
 
     async def _end_steps(self, runtime: Runtime, error: BaseException) -> None:
         """Wait for the running steps of a handler that has raised, and prepare the journal for a retry."""

@@ -709,7 +709,7 @@ def forget_journal(execution: Execution) -> None:
     execution.earlier_ends = 0
     execution.has_shielded = execution.expects_compensation = False
     execution.rollback = execution.first_drift = None
-    execution.published_waitpoint_ids = ()
+    execution.published_waitpoint_ids = execution.background_failures = ()
 
 
 def reopen_execution(work: Work, execution: Execution, *, keep_journal: bool) -> None:
