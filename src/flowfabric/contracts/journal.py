@@ -115,6 +115,13 @@ class DriftedCall(Value):
     ordinal: Ordinal
 
 
+class UndoneStep(Value):
+    """The journal key of a step that the handler has given up, and that is undone before the run completes."""
+
+    name: Name
+    ordinal: Ordinal
+
+
 class BackgroundFailure(Value):
     """A call whose error has ended a task that the handler did not await."""
 
@@ -293,6 +300,8 @@ class RecordStepArgs(Command[RecordStepResult]):
     """See ``JournalEntry.changed_arguments``."""
     is_optional: bool = False
     """See ``JournalEntry.is_optional``."""
+    undone_step: UndoneStep | None = None
+    """The step to report in a ``step_undone`` event, unless this entry is already recorded."""
     background_failure: BackgroundFailure | None = None
     """The failure to report in an event of this name, unless this entry is already recorded."""
 

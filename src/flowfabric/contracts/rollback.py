@@ -122,3 +122,5 @@ class ClaimCompensationArgs(Command[ClaimCompensationResult]):
     name: Name
     ordinal: Ordinal
     """The number that, together with ``name``, identifies the journal entry of the compensation."""
+    is_given_up: bool = False
+    """Whether the handler has cancelled the step, so that the first sharer to ask undoes it."""

@@ -23,10 +23,12 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from weakref import WeakSet
 
+from flowfabric.core.journal.roles import shortened
 from flowfabric.reruns.activity import HandlerRun
 from flowfabric.reruns.awaits import context_of, frames_ended_by
-from flowfabric.reruns.calls import current_call, engine_code, next_tick, shortened
+from flowfabric.reruns.calls import current_call, engine_code, next_tick
 from flowfabric.reruns.interrupts import is_interrupt
 from flowfabric.util.blocks import transparent_context
 
@@ -88,11 +90,13 @@ class Member(CancelScope):
         has_won: whether the journal lists the member as a winner of its race, until the member has returned.
         has_lost: whether the journal shows that the group ended without this member. Such a member runs only
             to repeat its recorded calls.
+        is_given_up: once it is stopped, False if a sibling's failure is the cause, and otherwise True.
         race_size: the number of branches, if the group is a race without a recorded winner.
         race_failures: the errors of that race's branches so far, by index.
     """
 
     has_won = has_lost = False
+    is_given_up: bool | None = None
     race_size = 0
     race_failures: Mapping[int, BaseException] = MappingProxyType({})
 
@@ -335,6 +339,9 @@ class BranchCoroutine(CoroutineWrapper):
         self._gate = gate = branch.gate if current_call.get() is None else None
         self._parent_path = None
         branch.run.unstarted += 1
+        if branch.group is not None:
+            branch.run.task_groups = branch.run.task_groups or WeakSet()
+            branch.run.task_groups.add(branch.group)
         if gate is not None and is_concurrent:
             assert branch.begun_by is not None
             self._parent_path, line = branch.begun_by.path, gate.code.line(branch.path)
@@ -408,8 +415,10 @@ class BranchingRun(HandlerRun):
         unwinding: the state of the run since it was first interrupted, or None.
         step_of_thread: the branch of the step that a sync handler's own thread is running, or None.
         unread_refusals: the refusals of declared steps in the handler's thread pools, until it reads one.
+        task_groups: the task groups of asyncio and AnyIO that have started branches, or None before the first.
     """
 
+    task_groups: WeakSet[Any] | None = None
     function: Any = None
     runtime: ref[Any] | None = None
     unwinding: Unwinding | None = None

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import itertools
 import math
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.journal.order import Event, Flag
 from flowfabric.core.journal.roles import key_of_label
 
@@ -333,10 +331,3 @@ def anchor_and_kind(key: str) -> tuple[str, str] | None:
     """
     parts = key.rsplit(" ", 2)
     return (parts[0], parts[1]) if len(parts) == 3 and parts[2].isdigit() else None  # noqa: PLR2004
-
-
-def shortened(name: str) -> str:
-    """Return a name unchanged, or its digest if it exceeds the length limit."""
-    if len(name) <= NAME_CHARS_MAX:
-        return name
-    return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()

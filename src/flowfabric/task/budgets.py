@@ -11,8 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flowfabric.contracts.branches import HeadroomWait
+from flowfabric.core.journal.roles import shortened
 from flowfabric.reruns.branches import current_tries, is_inside_step
-from flowfabric.reruns.calls import current_call, shortened
+from flowfabric.reruns.calls import current_call
 from flowfabric.task.journal.journal import JournalCall
 from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.waits import Wait

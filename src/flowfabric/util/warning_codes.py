@@ -47,7 +47,7 @@ class Code(Enum):
     # Endings
     STEP_AFTER_END = "A step has succeeded after its run was cancelled or had expired, and is not recorded."
     SHIELDED_STEP_NOT_UNDONE = "A shielded step was interrupted, or its run stopped before its registration."
-    CANCELLED_STEP_KEPT = "A run completes, so a step with `undo=` whose caller was cancelled is not undone."
+    CANCELLED_STEP_KEPT = "A run completes without undoing a cancelled step, as after a sibling's failure."
     CLEANUP_SKIPPABLE = "Clean-up in a `finally` or `except` block can be skipped."
     CLEANUP_BEFORE_RETRY = "Clean-up has run before a retry, and does not run again after it."
     COMPENSATION_IN_DOUBT = "Without strictness, a compensation runs after a task group that was cut short."

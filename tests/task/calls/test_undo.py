@@ -174,6 +174,8 @@ async def test_a_cancelled_try_is_finished_and_registered(ff, sim, airline, *, c
             f"{booked} -slow",
             [],
         )
+    elif cancellation not in (gather, task_group):
+        assert (view.public_state, airline.effects, codes(sim)) == ("completed", f"{booked} -slow", [])
     else:
         assert (view.public_state, airline.effects, codes(sim)) == (
             "completed",

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from flowfabric.contracts.children import ChildGroupEntry
 from flowfabric.contracts.journal import CompensationState, JournalKind
+from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -344,6 +345,13 @@ def _with_backslash(place: re.Match[str]) -> str:
 def unescape(name: str) -> str:
     """Return a journal name, or a part of one, as the user has written it."""
     return " > ".join(re.sub(_ESCAPED, r"\1", part) for part in parts_of(name)) if "\\" in name else name
+
+
+def shortened(name: str) -> str:
+    """Return a name unchanged, or its digest if it exceeds the length limit."""
+    if len(name) <= NAME_CHARS_MAX:
+        return name
+    return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
 
 
 def is_digest(name: str) -> bool:

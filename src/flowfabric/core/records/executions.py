@@ -647,6 +647,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """
     background_failures: tuple[tuple[str, str], ...] = ()
     """The first calls whose errors have ended tasks that nobody awaited, each with its error's class."""
+    undone_count: int = 0
+    """The number of ``compensations`` that have run outside a rollback, for steps that were given up."""
 
     def __post_init__(self) -> None:
         if self.tags:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from flowfabric.core.events import Family
 from flowfabric.core.journal.roles import JournalKey, is_digest, unescape
 from flowfabric.core.records import JournalRecord, journal_identity
@@ -15,7 +17,7 @@ from flowfabric.core.rules.shared.transitions import publish
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.contracts.journal import ChangedCall, DriftedCall, RecordStepArgs
+    from flowfabric.contracts.journal import ChangedCall, DriftedCall, RecordStepArgs, UndoneStep
     from flowfabric.core.records import Execution
     from flowfabric.core.work import Work
 
@@ -31,6 +33,13 @@ def report_calls(work: Work, execution: Execution, step: RecordStepArgs) -> None
         publish(work, execution, Family.EXECUTION, "call_changed", call=name, ordinal=ordinal, effect=effect)
     if step.doubtful_compensation:
         publish(work, execution, Family.EXECUTION, "doubtful_compensation", call=step.doubtful_compensation)
+    if (undone := step.undone_step) is not None:
+        [(name, ordinal)] = _with_full_names(work, execution, [undone])
+        execution = work.edit(execution)
+        execution.undone_count += 1
+        if (rollback := execution.rollback) is not None:
+            execution.rollback = replace(rollback, done=rollback.done + 1)
+        publish(work, execution, Family.EXECUTION, "step_undone", call=name, ordinal=ordinal)
     if (failure := step.background_failure) is not None:
         execution = work.edit(execution)
         call, error_class = failure.call, failure.error_class
@@ -44,7 +53,7 @@ def report_calls(work: Work, execution: Execution, step: RecordStepArgs) -> None
 
 
 def _with_full_names(
-    work: Work, execution: Execution, calls: Sequence[ChangedCall | DriftedCall]
+    work: Work, execution: Execution, calls: Sequence[ChangedCall | DriftedCall | UndoneStep]
 ) -> list[JournalKey]:
     keys = [(call.name, call.ordinal) for call in calls]
     execution_id, generation = execution.execution_id, execution.journal_generation

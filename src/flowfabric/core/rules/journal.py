@@ -224,7 +224,8 @@ def _apply_step_effects(work: Work, execution: Execution, step: RecordStepArgs) 
         _end_waits(work, execution, step)
     if step.withdrawn_question is not None:
         _withdraw_question(work, execution, step.withdrawn_question)
-    if step.changed_call or step.drifted_calls or step.doubtful_compensation or step.background_failure:
+    is_reported = step.changed_call or step.drifted_calls or step.doubtful_compensation
+    if is_reported or step.undone_step or step.background_failure:
         report_calls(work, execution, step)
 
 

@@ -61,7 +61,7 @@ def note_start(
     ):
         if creator.f_code.co_qualname == "Handle._run":
             return  # A callback has started it. The outer frames only run the event loop.
-        host = _host_of(creator.f_locals.get("self")) if module in _GROUP_MODULES else None
+        host = host_of(creator.f_locals.get("self")) if module in _GROUP_MODULES else None
         if host is not None:
             branch.group = creator.f_locals["self"]
             branch.may_call = branch.run.has_task(host)  # The group awaits it, so it is no mere heartbeat.
@@ -167,7 +167,7 @@ def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _host_of(group: Any) -> object:
+def host_of(group: Any) -> object:
     """Return the asyncio task that has entered a task group of asyncio or AnyIO, or None."""
     scope = getattr(group, "cancel_scope", None)
     return getattr(group, "_parent_task", None) or getattr(scope, "_host_task", None)

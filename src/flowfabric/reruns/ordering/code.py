@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from flowfabric.core.journal.roles import shortened
 from flowfabric.reruns.awaits import thread_states
-from flowfabric.reruns.calls import REPEATS_MAX, Line, shortened
+from flowfabric.reruns.calls import REPEATS_MAX, Line
 
 if TYPE_CHECKING:
     import asyncio

@@ -62,6 +62,8 @@ def _describe(event: AnyEvent) -> tuple[str, str]:
             return "drift", f"{call} was given other arguments than it was recorded with"
         case HistoryEvent(name="doubtful_compensation", data={"call": call}):
             return "doubtful compensation", f"{call} ran, although the task group before it was cut short"
+        case HistoryEvent(name="step_undone", data={"call": call}):
+            return "step undone", f"the handler has cancelled {call}, so its compensation has run"
         case HistoryEvent(name="background_failure", data={"call": call, "error_class": error_class}):
             return "background failure", f"{call} raised {error_class} in a task that nobody awaited"
     assert not isinstance(event, LeaseEvent)

@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 from flowfabric.core.journal.roles import JournalKey, Role
 from flowfabric.errors import InvalidInput
 from flowfabric.reruns.branches import Branch, active_branch, is_inside_step
+from flowfabric.reruns.calls import next_tick
 from flowfabric.task.calls.registrations import register_undo
 from flowfabric.task.calls.steps import require_recordable, run_step
+from flowfabric.task.journal.cancellers import is_given_up
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.step_options import NO_OPTIONS, StepOptions
 from flowfabric.task.journal.step_values import return_type
@@ -103,13 +105,19 @@ class MappedSteps:
         """Allocate the compensations' keys, and note at the block's end if the handler gets no results."""
         for undo in self.undos:
             undo.allocate_key(None)
-        is_wanted = False
+        branch, called_at = self._runtime.journal.branch(), next_tick()
+        is_wanted = has_failed = False
         try:
             yield
-            is_wanted = not self._runtime.journal.branch().is_stopped
+            is_wanted = not branch.is_stopped
+        except Exception:
+            has_failed = True
+            raise
         finally:
-            for undo in () if is_wanted else self.undos:
-                undo.withhold_result()
+            if self.undos and not is_wanted:
+                is_unwanted = not has_failed and is_given_up(branch, called_at)
+                for undo in self.undos:
+                    undo.withhold_result(is_given_up=is_unwanted)
 
 
 class Undo:
@@ -150,7 +158,7 @@ class Undo:
         journal_key = self._journal_key or self.allocate_key(result)
         await register_undo(self._runtime, call, journal_key, step_key, self._compensation(result))
         self._step_key = step_key
-        self._runtime.journal.shielded_steps().register_undo(step_key)
+        self._runtime.journal.shielded_steps().register_undo(step_key, journal_key)
 
     async def register_if_recorded(self, map_call: JournalCall, step_key: JournalKey) -> None:
         """Register for an item of a ``map`` that has failed, whose items a re-run need not start."""
@@ -158,10 +166,10 @@ class Undo:
         if self._step_key is None and (entry := journal.get(step_key, Role.STEP)) is not None:
             await self.register(map_call, step_key, journal.value_of(entry, return_type(self._step_call)))
 
-    def withhold_result(self) -> None:
+    def withhold_result(self, *, is_given_up: bool) -> None:
         """Take note that the handler does not get the step's result, if there is one."""
         if self._step_key is not None:
-            self._runtime.journal.shielded_steps().withhold_result(self._step_key)
+            self._runtime.journal.shielded_steps().withheld[self._step_key] = is_given_up
 
     def _compensation(self, result: Any) -> DeclaredCall:
         undo = self._undo

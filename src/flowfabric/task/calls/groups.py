@@ -27,12 +27,13 @@ from flowfabric.handlers import BoundCall, Handler
 from flowfabric.reruns.activity import GRACE_S
 from flowfabric.reruns.awaits import Join, frames_ended_by
 from flowfabric.reruns.branches import Member, begin_member, journal_name
-from flowfabric.reruns.calls import LAST
+from flowfabric.reruns.calls import LAST, next_tick
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.task.calls.children import cancel_children_of, map_children
 from flowfabric.task.calls.declared_steps import MappedSteps
 from flowfabric.task.calls.steps import run_step
 from flowfabric.task.calls.tries import Invoke
+from flowfabric.task.journal.cancellers import is_given_up
 from flowfabric.task.journal.checks import Repetition
 from flowfabric.task.journal.entries import attachment_key, label_of
 from flowfabric.task.journal.failures import Failure
@@ -181,7 +182,7 @@ class Group:
     ) -> None:
         self._runtime, self._journal = runtime, runtime.journal
         self.journal_key = journal_key
-        self._branch = self._journal.branch()
+        self._branch, self._called_at = self._journal.branch(), next_tick()
         self._path = label_of(self.journal_key)
         self._label = journal_name(self._path, "")
         self._round = self._journal.count(self.journal_key, Role.RETRY)
@@ -193,7 +194,7 @@ class Group:
         self._failures: dict[int, BaseException] = {}
         self._interrupt: BaseException | None = None
         self._needed = self._tolerated = 0
-        self._is_decided = self._fails_fast = False
+        self._is_decided = self._fails_fast = self._is_race = False
         self._changed = Join()
 
     async def all(self, *, return_exceptions: bool) -> list[Any]:
@@ -216,7 +217,7 @@ class Group:
 
     async def first(self, k: int, *, fail_fast: bool) -> list[Any]:
         """Return the results of the first ``k`` branches that succeed, in the order of the branches."""
-        journal, count = self._journal, len(self._starts)
+        journal, count, self._is_race = self._journal, len(self._starts), True
         entry = journal.get(self.journal_key, Role.WINNERS)
         if entry is None:
             await self._raise_stored_failure()
@@ -352,6 +353,10 @@ class Group:
         self._running.pop(index, None)
         self._members[index].has_won = False
         is_enough = len(self._results) >= self._needed or len(self._failures) > self._tolerated
+        # A member that ends with a cancellation only passes on the stop of an enclosing group.
+        is_cause = counts and is_enough and not isinstance(self._failures.get(index), asyncio.CancelledError)
+        for other in self._running if is_cause and not self._is_decided else ():
+            self._members[other].is_given_up = self._is_race
         if self._interrupt or (counts and is_enough):
             self._decide()
         self._changed.wake()
@@ -398,8 +403,12 @@ class Group:
     async def _stop_the_rest(self) -> None:
         """Cancel the group's branches that are still running, and wait until they have ended."""
         self._decide()
-        for index in self._running:
-            self._members[index].stop()
+        # The cause of the caller's cancellation may be gone by the time at which the members' steps end.
+        is_needed = self._running and self._journal.shielded is not None
+        cause = is_given_up(self._branch, self._called_at) if is_needed else None
+        for member in (self._members[index] for index in self._running):
+            member.is_given_up = cause if member.is_given_up is None else member.is_given_up
+            member.stop()
         if self._running:
             await asyncio.wait(list(self._running.values()))
             if self._journal.shielded is not None:  # A member's task does not wait for its thread's call.

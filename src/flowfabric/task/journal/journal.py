@@ -26,10 +26,10 @@ from flowfabric.contracts.journal import FORMAT_4, FORMAT_5, JournalKind
 from flowfabric.contracts.limits import NAME_CHARS_MAX
 from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME
 from flowfabric.core.journal.order import Flag
-from flowfabric.core.journal.roles import KINDS, JournalKey, Role, escape, is_digest, unescape
+from flowfabric.core.journal.roles import KINDS, JournalKey, Role, escape, is_digest, shortened, unescape
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, recording
-from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick, shortened
+from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.lifetimes.unwinding import note_interrupt
 from flowfabric.reruns.ordering.gate import Gate

@@ -25,9 +25,10 @@ from flowfabric.core.journal.left_steps import (
     decode_left_steps,
     encode_left_steps,
 )
-from flowfabric.core.journal.roles import JournalKey, Role
+from flowfabric.core.journal.roles import JournalKey, Role, attachment_role
 from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.calls import next_tick
+from flowfabric.task.journal.cancellers import is_given_up
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
 
@@ -79,8 +80,10 @@ class ShieldedSteps:
         """The steps with ``undo=`` that have not returned: their branches, calls and futures for that."""
         self._undoable: set[JournalKey] = set()
         """Those of them that have registered."""
-        self._withheld: dict[JournalKey, None] = {}
-        """The steps that have registered their ``undo``, and whose callers were cancelled."""
+        self.undo_keys: dict[JournalKey, JournalKey] = {}
+        """The keys of the compensations that steps with ``undo=`` have registered, by the steps' keys."""
+        self.withheld: dict[JournalKey, bool] = {}
+        """Those steps whose results the handler has not got, each with whether it has given the step up."""
 
     # Steps
 
@@ -105,7 +108,7 @@ class ShieldedSteps:
         if journal_key in self._undoable:
             self._undoable.remove(journal_key)
             if error is not None or branch.is_stopped:
-                self.withhold_result(journal_key)
+                self.withheld[journal_key] = is_given_up(branch, called_at)
             return
         was_tried = journal_key in self._trying
         self._trying.pop(journal_key, None)
@@ -129,15 +132,12 @@ class ShieldedSteps:
         """Take note of a step with ``undo=``, and of the calls whose cancellation cancels it."""
         self._with_undo[journal_key] = branch, calls, Join()
 
-    def register_undo(self, journal_key: JournalKey) -> None:
+    def register_undo(self, journal_key: JournalKey, undo_key: JournalKey) -> None:
         """Take note that a step has registered its own compensation."""
+        self.undo_keys[journal_key] = undo_key
         self._undoable.add(journal_key)
         self._trying.pop(journal_key, None)
         self._unlist(journal_key)
-
-    def withhold_result(self, journal_key: JournalKey) -> None:
-        """Take note that the handler goes on without the result of a step that has registered."""
-        self._withheld[journal_key] = None
 
     async def until_outlasted(self, within: Collection[object] | None = None) -> bool:
         """Wait for the steps with ``undo=`` whose callers are cancelled, in these scopes or in the run.
@@ -154,19 +154,10 @@ class ShieldedSteps:
         return bool(returns)
 
     async def complete(self, run: HandlerRun) -> None:
-        """Let the cancelled steps of a handler that has returned finish, and warn that their effects stay."""
-        journal, claim = self._journal, self._journal.claim
+        """Let the cancelled steps of a handler that has returned finish, so that they can be undone."""
         if self._with_undo:
             await run.settle()  # A cancellation may still be on its way to them.
             await self.until_outlasted()
-        for journal_key in () if journal.leased.lease.is_interrupted else self._withheld:
-            warn(
-                log,
-                Code.CANCELLED_STEP_KEPT,
-                f"{claim.execution_id} ({claim.execution_kind!r}) completes, so the effect of the step "
-                f"{journal.shown(journal_key)} stays, although its caller was cancelled",
-                "undo= runs only in a rollback. Undo the step by hand, or let the run fail in this case",
-            )
 
     # The calls that follow them
 
@@ -271,6 +262,8 @@ class ShieldedSteps:
         return list(islice(self._left.values(), LEFT_STEPS_MAX))
 
     def _list(self, journal_key: JournalKey, *, is_interrupted: bool) -> None:
+        if attachment_role(journal_key[0]) is Role.UNDO:
+            return  # A re-run or a rollback repeats an interrupted compensation.
         self._left[journal_key] = LeftStep(*journal_key, is_interrupted, self._journal.full_name(journal_key))
         self._has_changed = True
 

@@ -83,11 +83,11 @@ class Outcomes:
                 return "recorded"
 
     def compensations(self) -> list[CallOutcome]:
-        """Describe the compensations of a rollback or of ``on_end``, the last registered first."""
+        """Describe the compensations that have run or are due, the last registered first."""
         rollback, described = self._recording.run.rollback, []
         for key, entry in reversed(self._entries.items()):
-            if role_of(entry) is Role.COMPENSATION and (rollback or entry.is_on_end):
-                undo = attachment_key(key, Role.UNDO, rollback.earlier_ends if rollback else 0)
+            undo = attachment_key(key, Role.UNDO, rollback.earlier_ends if rollback else 0)
+            if role_of(entry) is Role.COMPENSATION and (rollback or entry.is_on_end or undo in self._entries):
                 outcome = "done" if undo in self._entries else "not done"
                 described.append(CallOutcome(self.name_of(key), outcome + self._failed_tries(undo)))
         return described

@@ -36,6 +36,7 @@ from flowfabric.task.calls.restarts import NOT_RETURNED
 from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
+from flowfabric.task.calls.withheld_steps import undo_withheld_steps
 from flowfabric.task.decoded import keep_arguments
 from flowfabric.task.journal.background_steps import finish_background_steps
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
@@ -341,18 +342,25 @@ class Invocation:
 
     async def _end_journal(self, runtime: Runtime, value: Any) -> None:
         """Finish the journal of a handler that has returned, and run its ``on_end`` functions."""
-        if runtime.journal.shielded is not None:
+        if (shielded := runtime.journal.shielded) is not None:
             try:
                 with engine_code():
-                    await runtime.journal.shielded.complete(runtime.run)
+                    await shielded.complete(runtime.run)
             except asyncio.CancelledError as error:
                 await self._end_steps(runtime, error)
                 raise
             finally:
                 runtime.journal.end_shielded_steps(None)
         has_on_end = bool(runtime.journal.compensations.on_end)
-        await runtime.journal.end_run(stores_order=self._worker.reruns_at_end or has_on_end)
+        goes_on = has_on_end or (shielded is not None and any(shielded.withheld.values()))
+        await runtime.journal.end_run(stores_order=self._worker.reruns_at_end or goes_on)
         self._unreached_steps = printable(runtime.matcher.unreached_steps())
+        if shielded is not None and shielded.undo_keys:
+            try:
+                await undo_withheld_steps(runtime, shielded, is_async=self.handler.is_async)
+            except BaseException as error:
+                await self._end_steps(runtime, error)
+                raise
         if runtime.has("state"):
             self._new_state, self._state_set_after = runtime.state.new, runtime.state.set_after
         if not has_on_end or self.leased.lease.is_interrupted:

@@ -118,6 +118,7 @@ def defer_end(
         failure_reason=reason,
         failure_category=category,
         failure_step=failure_step_of(execution),
+        done=0 if outcome is TerminalOutcome.SUCCESS else execution.undone_count,
         requested_at=work.now,
         lease_epoch=execution.lease_epoch,
     )

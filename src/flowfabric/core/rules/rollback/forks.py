@@ -8,6 +8,7 @@ Invariants:
   another execution relies on it, and every sharer's later compensations have already run.
 - A shared compensation never runs once any of its sharers has completed. One from ``on_end`` is
   reached by a completion too, so the last sharer to end runs it.
+- That of a step which the handler has given up is run by the first sharer that is about to complete.
 - A sharer that ended unsuccessfully without a rollback does not prevent the compensation from running.
   Afterwards, that sharer cannot be replayed with its journal.
 """
@@ -25,7 +26,15 @@ from flowfabric.contracts.rollback import (
     CompensationLeft,
 )
 from flowfabric.contracts.states import TerminalOutcome
-from flowfabric.core.records import Execution, Share, SharedCompensation, shared_compensation_identity
+from flowfabric.core.journal.roles import SUFFIXES, Role, shortened
+from flowfabric.core.records import (
+    Execution,
+    JournalRecord,
+    Share,
+    SharedCompensation,
+    journal_identity,
+    shared_compensation_identity,
+)
 from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.shared.fencing import fenced
 from flowfabric.core.rules.shared.transitions import keep_shared_effects
@@ -35,7 +44,6 @@ from flowfabric.core.vocabulary import ShareState
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flowfabric.core.records import JournalRecord
     from flowfabric.core.work import Work
 
 
@@ -49,17 +57,29 @@ def share_compensations(
     if original.outcome is TerminalOutcome.SUCCESS or original.has_fixed_result:
         keep_shared_effects(work, original)
     identities = [shared_compensation_identity(root_id, entry.name, entry.ordinal) for entry in entries]
+    undone = _undone_early(work, original, entries)
     for entry, existing in zip(entries, work.read_all(SharedCompensation, identities), strict=True):
         shared = work.edit(
             existing or SharedCompensation(execution_id=root_id, name=entry.name, ordinal=entry.ordinal)
         )
         copied = shared.share_of(original.journal_id)
         if copied is None:
-            copied = Share(journal=original.journal_id, origin=original.journal_id)
+            state = ShareState.CLAIMED if entry.identity in undone else ShareState.HELD
+            copied = Share(journal=original.journal_id, origin=original.journal_id, state=state)
             shared.shares += (copied,)
         shared.shares += (Share(journal=fork.journal_id, origin=copied.origin),)
     fork.compensations += len(entries)
     fork.on_end_count += sum(entry.is_on_end for entry in entries)
+
+
+def _undone_early(work: Work, original: Execution, entries: Sequence[JournalRecord]) -> set[str]:
+    """Return the identities of the registrations whose compensations have run outside a rollback."""
+    if not original.undone_count:
+        return set()
+    journal = original.execution_id, original.journal_generation
+    names = (shortened(f"{entry.name}[{entry.ordinal}]{SUFFIXES[Role.UNDO]}") for entry in entries)
+    undos = work.read_all(JournalRecord, [journal_identity(*journal, name, 0) for name in names])
+    return {entry.identity for entry, undo in zip(entries, undos, strict=True) if undo is not None}
 
 
 @rule(ClaimCompensationArgs, subject=no_subject, reads=lambda args: (execution_subject(args),))
@@ -73,7 +93,7 @@ def claim_compensation(work: Work, args: ClaimCompensationArgs) -> ClaimCompensa
     """
     execution = work.execution(args.execution_id)
     fenced(work, execution, args.fence, attempt_index=args.attempt_index)
-    if execution.rollback is None:
+    if execution.rollback is None and not args.is_given_up:
         return CompensationLeft()
     root_id = execution.first_original_id or execution.execution_id
     shared = work.read(SharedCompensation, shared_compensation_identity(root_id, args.name, args.ordinal))
@@ -84,6 +104,12 @@ def claim_compensation(work: Work, args: ClaimCompensationArgs) -> ClaimCompensa
         return CompensationLeft()
 
     others = [share for share in shared.shares if share.origin == own.origin and share is not own]
+    if execution.rollback is None:
+        if any(share.state is ShareState.CLAIMED for share in others):
+            return CompensationLeft()
+        claimed = replace(own, state=ShareState.CLAIMED)
+        work.edit(shared).shares = tuple(claimed if share is own else share for share in shared.shares)
+        return CompensationClaimed()
     held = {share.journal for share in others if share.state is ShareState.HELD}
     executions = work.read_all(Execution, {journal.partition("/")[0] for journal in held})
     holders = [sharer for sharer in executions if sharer is not None and sharer.journal_id in held]

@@ -706,7 +706,7 @@ def forget_journal(execution: Execution) -> None:
     """Reset the fields that describe a journal which a replay or a restart discards."""
     execution.compensations = execution.on_end_count = execution.child_count = execution.drift_count = 0
     execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
-    execution.earlier_ends = 0
+    execution.earlier_ends = execution.undone_count = 0
     execution.has_shielded = execution.expects_compensation = False
     execution.rollback = execution.first_drift = None
     execution.published_waitpoint_ids = execution.background_failures = ()

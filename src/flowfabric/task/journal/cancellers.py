@@ -1,0 +1,47 @@
+"""Telling a step that a sibling's failure has cancelled from one that the handler has given up.
+
+Groups are the only source of the former, so any other cancellation is a lost race, a timeout or the handler's
+own ``cancel()``. The innermost cause counts. Causes are events of the stored order, so a re-run finds the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from flowfabric.reruns.branches import Member
+from flowfabric.reruns.lifetimes.services import host_of
+
+if TYPE_CHECKING:
+    from flowfabric.reruns.branches import Branch
+
+
+def is_given_up(branch: Branch, called_at: int) -> bool:
+    """Return whether a call that a branch made at this tick was cancelled other than for a sibling's failure."""
+    assert branch.gate is not None
+    timed_out = {timer.task for timer in branch.gate.timers.fired if timer.fired_at[0] > called_at}
+    failed_hosts = {host_of(group) for group in branch.run.task_groups or () if _errors_of(group)}
+    for outer in branch.lineage():
+        if outer.caller in timed_out:
+            return True
+        if outer.caller in failed_hosts or (outer.group is not None and _has_failed(outer.group)):
+            return False
+        member = outer.cancel_scopes[-1] if outer.is_member else None
+        if isinstance(member, Member) and member.is_given_up is not None:
+            return member.is_given_up
+    return True
+
+
+def _has_failed(group: Any) -> bool:
+    """Return whether a task or the body of a task group has raised an exception."""
+    # asyncio keeps its body's exception to itself, but has no other reason to abort under an uncancelled host.
+    is_aborting, host = getattr(group, "_aborting", False), host_of(group)
+    return bool(_errors_of(group)) or (
+        is_aborting and isinstance(host, asyncio.Task) and not host.cancelling()
+    )
+
+
+def _errors_of(group: Any) -> list[BaseException]:
+    """Return the errors that an open task group of asyncio or AnyIO has collected."""
+    errors = getattr(group, "_errors", None) or getattr(group, "_exceptions", None) or ()
+    return [error for error in errors if not isinstance(error, asyncio.CancelledError)]
