@@ -32,7 +32,7 @@ from flowfabric.contracts.ids import (
     WorkerInstanceId,
 )
 from flowfabric.contracts.inputs import InputBinding
-from flowfabric.contracts.journal import EDITION, FORMAT_4, JOURNAL_FORMAT, JournalEntry
+from flowfabric.contracts.journal import EDITION, FORMAT_4, JOURNAL_FORMAT, JournalEntry, Ordinal
 from flowfabric.contracts.limits import (
     CLAIM_BATCH_MAX,
     ENCODINGS_MAX,
@@ -368,6 +368,8 @@ class ClaimedWork(Value):
     rollback_cause: RollbackCause | None = None
     lost_alone: Amount = 0
     """How many of ``lost_leases`` it lost while it ran alone. Executions with fewer should run first."""
+    lost_steps: tuple[str, ...] = ()
+    """The journal names of the shielded steps that have lost their lease, and have not been tried again."""
     edition: Amount = 1
     """The edition of the rules by which the handler runs; see ``ClaimBatchArgs``."""
 
@@ -504,6 +506,8 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     """The journal names of running steps for which a cancellation waits. It then refuses no renewal."""
     starts_shielded_step: Name | None = None
     """The journal name of such a step that is about to start. It is refused if the run is ending."""
+    shielded_ordinals: Annotated[tuple[Ordinal, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
+    """The ordinals of ``shielded_steps``, by which the store leaves out those that were recorded meanwhile."""
 
 
 class StopReported(Outcome, tag="Reported"):

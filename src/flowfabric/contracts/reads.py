@@ -245,6 +245,8 @@ class ExecutionSummary(Value):
     parent_id: ExecutionId | None = None
     """The id of the parent, unless the run is detached."""
     failing: FailingTry | None = None
+    steps_not_undone: tuple[str, ...] = ()
+    """The first names of the shielded steps whose effects the run may have left at its end."""
 
 
 class FindIdsArgs(Command[tuple[ExecutionId, ...]]):

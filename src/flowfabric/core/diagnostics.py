@@ -33,6 +33,7 @@ SHOWN: Final = STORED | {
     "full_name", "pause_reason", "sentence", "step", "stored_cancel_reason", "would_change_it",
     "Cost.steps", "ExecCoreFields.fields", "Explanation.details", "FailureReason.text", "HistoryEvent.data",
     "Explanation.names", "JournalEntry.name", "RecordedStep.name", "RunningStep.name", "StepInfo.name",
+    "steps_not_undone",
 }  # fmt: skip
 """The names of the fields that hold diagnostic text or the names of steps in outcomes."""
 

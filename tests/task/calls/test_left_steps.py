@@ -2,15 +2,19 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 from contextvars import Context
+from functools import partial
 
 import pytest
 
-from flowfabric import Fatal, SyncTask, Task
+from flowfabric import Fatal, SyncTask, Task, step
+from flowfabric.contracts import ListExecutionSummariesArgs
 from flowfabric.reruns.branches import current_branch
 from tests.support.clocks import LIMIT_S, skip_time
 from tests.support.polling import block_until, until
 from tests.support.simulations import everywhere
+from tests.worker.reruns import entries_of
 
 CODE = "shielded_step_not_undone"
 
@@ -93,6 +97,8 @@ async def outcome(sim, run, log):
     await run.wait()
     explained = await run.explain()
     left = explained.details.get("steps_not_undone", ())
+    [row] = (await sim.engine.execute(ListExecutionSummariesArgs())).executions
+    assert sorted(row.steps_not_undone) == sorted(left)
     for text in (explained.sentence, *(warning.message for warning in sim.warnings)):
         assert all(repr(name) in text for name in left)
     return " ".join(log), " ".join(sorted(left)), [warning.code for warning in sim.warnings]
@@ -392,6 +398,90 @@ async def test_a_step_whose_worker_dies_while_a_cancellation_waits_for_it_is_nam
         await t.leg("a", lambda: in_order(t.cancel, sim.crash))
 
     assert await run_program(ff, sim, program) == ("+z +a -z", "a", [CODE])
+
+
+async def killed_after_it_has_lost_a_race(t, die):
+    async def lose():
+        await t.task.step(
+            step(name="a", undo=lambda *_: None)(t.reserve),
+            "a",
+            lambda: in_order(pause, die),
+        )
+
+    async def pause():
+        await until(lambda: "+b" in t.log and current_branch().cancel_scopes[0].is_stopped)
+        await asyncio.sleep(0.05)
+
+    await t.task.race(lose(), in_order(t.asked.wait, lambda: t.leg("b")))
+
+
+async def killed_and_tried_again(t, die):
+    await t.leg("a", die)
+    await t.fail()
+
+
+async def killed_and_failed_in_its_next_try(t, die):
+    await t.leg("a", lambda: in_order(die, t.refuse))
+
+
+async def killed_after_its_caught_failure(t, die):
+    with suppress(Fatal):
+        await t.leg("a", t.refuse)
+    await t.task.step("die", die)
+
+
+@pytest.mark.parametrize(
+    ("program", "effects", "left"),
+    [
+        (killed_after_it_has_lost_a_race, "+a +b", "a"),
+        (killed_and_tried_again, "+a +a -a", ""),
+        (killed_and_failed_in_its_next_try, "+a +a", ""),
+        (killed_after_its_caught_failure, "+a", ""),
+    ],
+)
+async def test_a_step_of_a_lost_lease_is_named_until_a_later_try_ends(ff, sim, program, effects, left):
+    deaths = [sim.crash]
+
+    async def die():
+        if deaths:
+            await deaths.pop()()
+
+    assert await run_program(ff, sim, lambda t: program(t, die)) == (effects, left, [CODE] if left else [])
+
+
+@everywhere
+async def test_a_step_that_is_killed_beside_a_failed_sibling_is_named(ff, sim, sim_backend):
+    log = []
+
+    @step(undo=lambda _: log.append("-flight"))
+    async def flight() -> None:
+        log.append("+flight")
+        await asyncio.Event().wait()
+
+    @step(undo=lambda _: log.append("-car"))
+    async def car() -> None:
+        await until(lambda: current_branch().cancel_scopes[0].is_stopped)
+        log.append("+car")
+
+    @step
+    async def hotel() -> None:
+        await until(lambda: log)
+        await asyncio.sleep(0.05)
+        raise Fatal("no rooms left")
+
+    @ff.handler(name="async")
+    async def travel(task: Task) -> None:
+        await task.gather(flight(), car(), hotel())
+
+    @ff.handler(name="sync")
+    def travel_in_threads(task: SyncTask) -> None:
+        task.gather(*(partial(task.step, one) for one in (flight, car, hotel)))
+
+    run = await ff.submit("sync" if sim_backend in ("sqlite", "http") else "async")
+    while not any(one.role == "compensation" for one in await entries_of(sim, run)):
+        await asyncio.sleep(0.01)
+    await sim.crash()
+    assert await outcome(sim, run, log) == ("+flight +car -car", "flight", [CODE])
 
 
 async def test_a_step_that_waits_when_its_run_is_cancelled_is_explained_until_a_replay(ff, sim):

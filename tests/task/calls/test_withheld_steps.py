@@ -459,53 +459,50 @@ async def test_changed_code_that_uses_an_undone_step_is_held_back(simulating, ai
 
 
 async def in_a_race(task, book, declared):
-    await task.race(book("lost"), book("won"))
+    return await task.race(book("lost"), book("won"))
 
 
 async def in_a_timeout(task, book, declared):
     with suppress(TimeoutError):
-        await asyncio.wait_for(book("lost"), 0.02)
-        return
-    await book("won")
+        return await asyncio.wait_for(book("lost"), 0.02)
+    return await book("won")
 
 
 async def at_the_end(task, book, declared):
     other = asyncio.create_task(book("lost"))
-    await book("won")
-    other.cancel()
+    won = await book("won")
+    return won if other.cancel() else [*won, *other.result()]
 
 
 async def in_a_map(task, book, declared):
-    await task.race(task.map(declared, ["lost", "lost too"]), book("won"))
     await task.on_end("end", int)
+    return await task.race(task.map(declared, ["lost", "lost too"]), book("won"))
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("program", [in_a_race, in_a_timeout, at_the_end, in_a_map, "sync"])
 async def test_after_any_crash_a_step_stays_only_if_the_handler_got_it_or_it_is_named(ff, caplog, program):
-    booked, freed, got = Counter(), Counter(), set()
+    booked, freed = Counter(), Counter()
 
     @step(undo=lambda _, seat: freed.update([seat]))
-    def book(seat: str) -> None:
+    def book(seat: str) -> str:
         booked[seat] += 1
         time.sleep(0.02 if seat == "won" else 0.12)
+        return seat
 
     @ff.handler(strict=True)
-    async def trip(task: Task) -> None:
+    async def trip(task: Task) -> list[str]:
         async def one(seat):
-            await task.step(book, seat)
-            got.add(seat)
+            return [await task.step(book, seat)]
 
-        got.clear()
-        await program(task, one, book)
+        return await program(task, one, book)
 
     @ff.handler(strict=True)
-    def sync_trip(task: SyncTask) -> None:
-        got.clear()
-        task.race(*(lambda seat=seat: (book(seat), got.add(seat)) for seat in ("lost", "won")))
+    def sync_trip(task: SyncTask) -> list[str]:
+        return [task.race(lambda: book("lost"), lambda: book("won"))]
 
     async for crash in crash_at_each_step(ff, sync_trip if program == "sync" else trip):
-        assert crash.result is None, crash
+        got = set(crash.result)
         assert got.isdisjoint(freed), crash
         assert freed.total() <= len(freed) + (crash.place.startswith("in ") and " done" in crash.place), crash
         is_named = "may have had an effect" in caplog.text

@@ -82,7 +82,8 @@ async def list_executions(arguments: Namespace) -> int:
 
 def _why(entry: ExecutionSummary) -> str:
     if (failing := entry.failing) is None:
-        return "; ".join(filter(None, (entry.blocking_detail, entry.reason)))
+        left = entry.steps_not_undone and f"not undone: {', '.join(entry.steps_not_undone)}"
+        return "; ".join(filter(None, (left, entry.blocking_detail, entry.reason)))
     blocked = "" if entry.public_state is PublicState.DELAYED else entry.blocking_detail
     return "; ".join(filter(None, (blocked, shown_try(failing))))
 

@@ -87,7 +87,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     next_try: JournalRecord | None = None
     """The journal entry of a step's failed try, if the execution is waiting to retry that step."""
     left_steps: tuple[LeftStep, ...] = ()
-    """The shielded steps that are not undone, if the execution has ended without success."""
+    """The shielded steps that are not undone, if the execution has ended."""
     workers: tuple[WorkerRegistration, ...] = ()
     """The live registered workers that claim from the execution's lane, up to a limit."""
     quota: QuotaPolicyLimits | None = None

@@ -14,7 +14,7 @@ from flowfabric.core.journal.contract import shown_call
 from flowfabric.core.journal.roles import ORDER_PREFIX, shown_parts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 LEFT_STEPS_NAME: Final = f"{ORDER_PREFIX}{0:016x}"
 LEFT_STEPS_MAX: Final = 100
@@ -29,6 +29,8 @@ class LeftStep(msgspec.Struct, frozen=True, omit_defaults=True):
     is_interrupted: bool = False
     full_name: str = ""
     """The name with its whole path, if ``name`` is its digest."""
+    is_lost: bool = False
+    """Whether the loss of its lease has interrupted it, so that it is named even if the run completes."""
 
     @property
     def own_name(self) -> str:
@@ -38,6 +40,13 @@ class LeftStep(msgspec.Struct, frozen=True, omit_defaults=True):
     def __str__(self) -> str:
         branch, own = shown_parts(self.full_name or self.name)
         return shown_call(own, self.ordinal) + (f" in {branch}" if branch else "")
+
+
+def with_lost_steps(steps: Sequence[LeftStep], lost: Iterable[str]) -> tuple[LeftStep, ...]:
+    """Add the journal names of lost steps to a list, unless it has an interrupted step of that name."""
+    listed = {step.name for step in steps if step.is_interrupted}
+    names = (name for name in dict.fromkeys(lost) if name not in listed)
+    return (*steps, *(LeftStep(name, 0, is_interrupted=True, is_lost=True) for name in names))
 
 
 def encode_left_steps(steps: Sequence[LeftStep]) -> bytes:

@@ -649,6 +649,10 @@ class Execution(Record, rename=SHORT_NAMES):
     """The first calls whose errors have ended tasks that nobody awaited, each with its error's class."""
     undone_count: int = 0
     """The number of ``compensations`` that have run outside a rollback, for steps that were given up."""
+    lost_steps: tuple[str, ...] = ()
+    """The journal names of the shielded steps that have lost their lease; see ``rules.shared.lost_steps``."""
+    left_steps: tuple[tuple[str, bool], ...] = ()
+    """The first own names in the journal's latest list of left steps, each with ``LeftStep.is_lost``."""
 
     def __post_init__(self) -> None:
         if self.tags:

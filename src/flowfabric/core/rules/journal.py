@@ -46,6 +46,7 @@ from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.failing import note_ended_calls, note_failed_try, note_progress
 from flowfabric.core.rules.shared.fencing import acknowledge_by_era, check_lease, fenced, is_stopping
 from flowfabric.core.rules.shared.locks import note_use_of_state
+from flowfabric.core.rules.shared.lost_steps import note_entry
 from flowfabric.core.rules.shared.mailbox import buffered_signal, find_mailbox, move_to_mailbox, pin_answer
 from flowfabric.core.rules.shared.mailbox_pages import has_signal
 from flowfabric.core.rules.shared.transitions import close_waitpoints, reset_lost_leases
@@ -156,6 +157,8 @@ def _record(
             _count_compensation(work, work.edit(execution), entry)
         if step is not None:
             _apply_step_effects(work, execution, step)
+        if execution.has_shielded:
+            note_entry(work, execution, entry)
         if (failed_try or execution.failing) and not must_stop:
             _update_failing(work, args, entry)
         if execution.expects_compensation and role in (Role.STEP, Role.SLEEP, Role.TRY):

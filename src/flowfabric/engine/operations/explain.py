@@ -20,7 +20,7 @@ from flowfabric.core.explain import explain, named_executions
 from flowfabric.core.explain.facts import Facts
 from flowfabric.core.indexes import eligible_row, eligible_scope, index_rows, index_scope
 from flowfabric.core.journal.journal_formats import registered_formats
-from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps
+from flowfabric.core.journal.left_steps import LEFT_STEPS_NAME, LeftStep, decode_left_steps, with_lost_steps
 from flowfabric.core.journal.roles import SUFFIXES, JournalKey, Role
 from flowfabric.core.records import (
     ChildGroup,
@@ -181,8 +181,8 @@ async def _next_try(
 
 
 async def _left_steps(engine: Context, execution: Execution) -> tuple[LeftStep, ...]:
-    """Return the shielded steps that an execution has left by ending without success."""
-    if not execution.has_shielded or execution.outcome in (TerminalOutcome.NONE, TerminalOutcome.SUCCESS):
+    """Return the shielded steps that an execution has left at its end. A success leaves only lost ones."""
+    if not execution.has_shielded or execution.outcome is TerminalOutcome.NONE:
         return ()
 
     async def load(keys: Iterable[JournalKey]) -> Sequence[JournalRecord]:
@@ -196,12 +196,14 @@ async def _left_steps(engine: Context, execution: Execution) -> tuple[LeftStep, 
         if len(lists) < LISTS_PER_LOAD:
             break
     if latest is None:
-        return ()
-    steps = decode_left_steps(latest.value)
+        return with_lost_steps((), execution.lost_steps)
+    has_completed = execution.outcome is TerminalOutcome.SUCCESS
+    steps = [step for step in decode_left_steps(latest.value) if step.is_lost or not has_completed]
     # A worker of an earlier release may have repeated an interrupted step, and does not correct the list.
     entries = await load((step.name, step.ordinal) for step in steps if step.is_interrupted)
     repeated = {(entry.name, entry.ordinal) for entry in entries if entry.recorded_at > latest.recorded_at}
-    return tuple(step for step in steps if (step.name, step.ordinal) not in repeated)
+    left = [step for step in steps if (step.name, step.ordinal) not in repeated]
+    return with_lost_steps(left, execution.lost_steps)
 
 
 async def _cause(engine: Context, execution: Execution) -> Execution | None:

@@ -146,6 +146,8 @@ async def run_step(
                 repeat_change(runtime, entry, function, returns)
             if register is not None:
                 await register(call, journal_key, journal.value_of(entry, returns))
+                if call.is_cancel_requested:
+                    raise asyncio.CancelledError
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
         call.arguments, call.function = call.arguments or function, function

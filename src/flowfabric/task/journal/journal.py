@@ -118,7 +118,7 @@ class Journal(Entries):
         self.valid_names: set[str] = set()
         self.release = f"{code.release}/{code.version}"
         self.compensations = Compensations(entries, claim)
-        if (LEFT_STEPS_NAME, 0) in self.recorded:
+        if claim.lost_steps or (LEFT_STEPS_NAME, 0) in self.recorded:
             self.shielded = ShieldedSteps(self)
         self.logs: dict[Gate, GateLog] = {}
         self.retried: dict[JournalKey | None, JournalKey] = {}

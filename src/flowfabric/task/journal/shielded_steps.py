@@ -5,6 +5,7 @@ shows that the handler has gone on without one. A note or a tag after an open st
 
 A step is *left* if its latest try was interrupted, or if its branch was stopped while it was open. Only the
 run that has executed a step can tell, so it stores the list, and re-runs correct it as they get further.
+A run that loses its lease stores nothing, so the store tells the next one the names of its running steps.
 
 A step with ``undo=`` registers within its own call, so it is never open.
 """
@@ -24,6 +25,7 @@ from flowfabric.core.journal.left_steps import (
     LeftStep,
     decode_left_steps,
     encode_left_steps,
+    with_lost_steps,
 )
 from flowfabric.core.journal.roles import JournalKey, Role, attachment_role
 from flowfabric.reruns.awaits import Join
@@ -68,7 +70,11 @@ class ShieldedSteps:
         self._left = {(step.name, step.ordinal): step for step in decode_left_steps(self._stored)}
         self._has_changed, self._writing = False, asyncio.Lock()
         self._trying: dict[JournalKey, None] = {}
-        self._lost = () if journal.claim.rollback is None else journal.claim.rollback.shielded_steps
+        rollback = journal.claim.rollback
+        self._lost = Counter(journal.claim.lost_steps) | Counter(rollback.shielded_steps if rollback else ())
+        """The names of the steps that have lost their lease, until this run has tried or listed them."""
+        self._tried: set[JournalKey] = set()
+        """The lost steps that this run has tried again."""
         self._open: dict[str, OpenStep] = {}
         """The open steps by the paths of their branches."""
         self._inside = defaultdict[str, dict[str, OpenStep]](dict)
@@ -90,6 +96,9 @@ class ShieldedSteps:
     def begin_try(self, journal_key: JournalKey) -> None:
         """Take note of a try whose function is about to be called."""
         self._trying[journal_key] = None
+        if self._lost[journal_key[0]] > 0 and journal_key not in self._tried:
+            self._lost[journal_key[0]] -= 1
+            self._tried.add(journal_key)
 
     def fail_try(self, journal_key: JournalKey, *, is_interrupted: bool) -> None:
         """Take note of a try that has no result."""
@@ -113,9 +122,12 @@ class ShieldedSteps:
         was_tried = journal_key in self._trying
         self._trying.pop(journal_key, None)
         if error is not None:
-            is_lost = journal_key[0] in self._lost and journal_key not in self._journal.recorded
-            if was_tried or (is_lost and not isinstance(error, Exception)):
+            is_lost = self._lost[journal_key[0]] > 0 and journal_key not in self._journal.recorded
+            if was_tried:
                 self._list(journal_key, is_interrupted=True)
+            elif is_lost and not isinstance(error, Exception) and journal_key not in self._tried:
+                self._lost[journal_key[0]] -= 1
+                self._list(journal_key, is_interrupted=True, is_lost=True)
             return
         listed = self._left.get(journal_key)
         if listed is not None and listed.is_interrupted:
@@ -158,6 +170,8 @@ class ShieldedSteps:
         if self._with_undo:
             await run.settle()  # A cancellation may still be on its way to them.
             await self.until_outlasted()
+        if not self._journal.leased.lease.is_interrupted:
+            self.warn(completes=True)
 
     # The calls that follow them
 
@@ -244,27 +258,29 @@ class ShieldedSteps:
                 self._ordinal, self._stored = ordinal + 1, entry.value or b""
             self._has_changed = False
 
-    def warn(self) -> None:
-        """Warn of the left steps of a run that will not complete."""
-        if steps := self._listed:
+    def warn(self, *, completes: bool = False) -> None:
+        """Warn of the left steps of a run that is ending. If it ``completes``, only the lost ones count."""
+        lost = (name for name in +self._lost if attachment_role(name) is not Role.UNDO)
+        if steps := with_lost_steps([step for step in self._listed if step.is_lost or not completes], lost):
             from flowfabric.core.explain import endings  # noqa: PLC0415 - imports the rules
 
             claim, words = self._journal.claim, endings.left_steps_words(steps)
             warn(
                 log,
                 Code.SHIELDED_STEP_NOT_UNDONE,
-                f"{claim.execution_id} ({claim.execution_kind!r}) does not complete. {words}",
-                f"{endings.LEFT_STEPS_ADVICE} Register a compensation directly after its step",
+                f"{claim.execution_id} ({claim.execution_kind!r}) is ending. {words}",
+                f"{endings.LEFT_STEPS_ADVICE} A compensation that is registered before its step covers this",
             )
 
     @property
     def _listed(self) -> list[LeftStep]:
         return list(islice(self._left.values(), LEFT_STEPS_MAX))
 
-    def _list(self, journal_key: JournalKey, *, is_interrupted: bool) -> None:
+    def _list(self, journal_key: JournalKey, *, is_interrupted: bool, is_lost: bool = False) -> None:
         if attachment_role(journal_key[0]) is Role.UNDO:
             return  # A re-run or a rollback repeats an interrupted compensation.
-        self._left[journal_key] = LeftStep(*journal_key, is_interrupted, self._journal.full_name(journal_key))
+        full_name = self._journal.full_name(journal_key)
+        self._left[journal_key] = LeftStep(*journal_key, is_interrupted, full_name, is_lost)
         self._has_changed = True
 
     def _unlist(self, journal_key: JournalKey) -> None:

@@ -429,13 +429,15 @@ class Lease:
         self._reported_steps = reported = tuple(islice(steps, RUNNING_STEPS_MAX))
         if self.pool_wait is not None:
             self.pool_wait.sent_ms = self.pool_wait.total_ms
+        shielded: tuple[Any, ...] = () if self.shields is None else self.shields.keys
         return RenewLeaseArgs(
             execution_id=self.claim.execution_id,
             attempt_index=self.claim.attempt_index,
             fence=self.claim.fence,
             lease_ttl_ms=self.claim.lease_ttl_ms,
             alone=self.alone,
-            shielded_steps=() if self.shields is None else self.shields.names,
+            shielded_steps=shielded and tuple(name for name, _ in shielded),
+            shielded_ordinals=shielded and tuple(ordinal for _, ordinal in shielded),
             waited_ms=0 if self.pool_wait is None else self.pool_wait.sent_ms,
             running_steps=tuple(
                 StepInProgress(

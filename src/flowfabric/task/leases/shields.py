@@ -48,9 +48,9 @@ class Shields:
         return bool(self._running)
 
     @property
-    def names(self) -> tuple[str, ...]:
-        """The journal names of the oldest running and starting steps. The watchdog's thread reads it too."""
-        return tuple(name for name, _ in islice([*self._running.copy(), *self.starting], RUNNING_STEPS_MAX))
+    def keys(self) -> tuple[JournalKey, ...]:
+        """The journal keys of the oldest running and starting steps. The watchdog's thread reads it too."""
+        return tuple(islice([*self._running.copy(), *self.starting], RUNNING_STEPS_MAX))
 
     @property
     def cover_caller(self) -> bool:

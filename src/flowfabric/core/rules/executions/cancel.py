@@ -27,6 +27,7 @@ from flowfabric.core.rules.rollback.compensations import finish_rollback, roll_b
 from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.rounds import begin_pending_round
+from flowfabric.core.rules.shared.lost_steps import keep_lost_steps
 from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal, public_state
@@ -142,6 +143,7 @@ def expire_execution(work: Work, args: ExpireExecutionArgs) -> ExpireExecutionRe
     policy = retry_policy_of(execution)
     timed_out = args.expire_reason is ExpireReason.ATTEMPT_TIMEOUT
     if timed_out and policy is not None and may_retry(policy, TIMEOUT, execution.retry_count):
+        keep_lost_steps(execution)  # Its worker may be dead.
         schedule_retry(
             work, execution, policy, reason, TIMEOUT, release_reason=release_reason, stream_reason="expired"
         )

@@ -61,6 +61,7 @@ from flowfabric.core.rules.rollback.compensations import (
 from flowfabric.core.rules.schedules.claims import drop_if_missed
 from flowfabric.core.rules.shared.fencing import is_stopping
 from flowfabric.core.rules.shared.locks import suits_any_empty_lock
+from flowfabric.core.rules.shared.lost_steps import keep_lost_steps
 from flowfabric.core.rules.shared.transitions import (
     clear_wake_conditions,
     count_lease_time,
@@ -363,6 +364,7 @@ def reclaim_attempt(work: Work, execution: Execution, claimant: Claimant) -> Lea
     )
     _open_attempt(work, execution, claimant, AttemptType.RECLAIM, f"lease_{old_lease.state}")
     execution.reclaim_count += 1
+    keep_lost_steps(execution)
     lease = _grant_lease(work, execution, claimant)
     publish_lease(
         work,
@@ -520,6 +522,7 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         retry_count=execution.retry_count,
         lost_leases=execution.lost_leases,
         lost_alone=execution.lost_alone,
+        lost_steps=execution.lost_steps,
         cached_by=execution.cached_by,
         is_strictness_waived=execution.is_strictness_waived,
     )

@@ -33,6 +33,7 @@ from flowfabric.core.registry import rule
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.rollback.children import report_compensations
 from flowfabric.core.rules.shared.fencing import fenced
+from flowfabric.core.rules.shared.lost_steps import forget_lost_steps, unrecorded_steps
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.transitions import extend_lease, mark_lease_lost, release_quota_slot
 from flowfabric.core.vocabulary import LeaseState
@@ -57,14 +58,19 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
     fenced(work, execution, args.fence, attempt_index=args.attempt_index, serves_step=is_shielding)
     execution = work.edit(execution)
     lease = extend_lease(work, execution, args.lease_ttl_ms, alone=args.alone)
-    if args.starts_shielded_step is not None:
-        names = (*lease.shielded_steps, args.starts_shielded_step)[-RUNNING_STEPS_MAX:]
+    if (starting := args.starts_shielded_step) is not None:
+        # Another renewal may have named the step already, and a name that stays would count as lost.
+        names = lease.shielded_steps
+        if not 0 < args.shielded_steps.count(starting) <= names.count(starting):
+            names = (*names, starting)[-RUNNING_STEPS_MAX:]
         execution.lease = lease = replace(lease, is_shielded=True, shielded_steps=names)
         if not execution.has_shielded:
             execution.has_shielded = True
             report_compensations(work, execution)
     elif lease.is_shielded:
-        execution.lease = lease = replace(lease, shielded_steps=args.shielded_steps)
+        execution.lease = lease = replace(lease, shielded_steps=unrecorded_steps(work, execution, args))
+    if execution.lost_steps:
+        forget_lost_steps(execution, lease.shielded_steps)
     attempt = execution.attempt
     if args.waited_ms > lease.waited_ms and attempt is not None and attempt.timeout_at is not None:
         timeout_at = min(attempt.timeout_at + args.waited_ms - lease.waited_ms, SAFE_INTEGER_MAX)

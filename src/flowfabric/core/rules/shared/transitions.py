@@ -49,6 +49,7 @@ from flowfabric.core.rules.shared.locks import (
     request_again,
     stopping_handler,
 )
+from flowfabric.core.rules.shared.lost_steps import keep_lost_steps
 from flowfabric.core.rules.shared.mailbox import find_mailbox, move_to_mailbox, unread_names
 from flowfabric.core.rules.shared.mailbox_pages import count_by_name
 from flowfabric.core.rules.shared.results import apply_pending_result
@@ -466,6 +467,8 @@ def release_lease(work: Work, execution: Execution, reason: str) -> None:
         if not has_stopped:
             set_stopping(work, execution, handler)
     count_lease_time(work, execution)
+    if lease.shielded_steps and (lease.state is not LeaseState.HELD or lease.expires_at <= work.now):
+        keep_lost_steps(execution)
     execution.lease = None
     execution.held_back_count, execution.has_unfit_input, execution.cached_by = 0, False, ""
     if attempt.timeout_at is not None:
@@ -708,6 +711,7 @@ def forget_journal(execution: Execution) -> None:
     execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
     execution.earlier_ends = execution.undone_count = 0
     execution.has_shielded = execution.expects_compensation = False
+    execution.lost_steps = execution.left_steps = ()
     execution.rollback = execution.first_drift = None
     execution.published_waitpoint_ids = execution.background_failures = ()
 
