@@ -116,7 +116,7 @@ class DriftedCall(Value):
 
 
 class UndoneStep(Value):
-    """The journal key of a step that the handler has given up, and that is undone before the run completes."""
+    """The journal key of a step that the handler has given up, and that is undone at the run's end."""
 
     name: Name
     ordinal: Ordinal

@@ -507,7 +507,7 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     starts_shielded_step: Name | None = None
     """The journal name of such a step that is about to start. It is refused if the run is ending."""
     shielded_ordinals: Annotated[tuple[Ordinal, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
-    """The ordinals of ``shielded_steps``, by which the store leaves out those that were recorded meanwhile."""
+    """The ordinals of ``shielded_steps``, by which the store leaves out those that are recorded by now."""
 
 
 class StopReported(Outcome, tag="Reported"):

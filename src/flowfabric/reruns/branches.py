@@ -415,7 +415,7 @@ class BranchingRun(HandlerRun):
         unwinding: the state of the run since it was first interrupted, or None.
         step_of_thread: the branch of the step that a sync handler's own thread is running, or None.
         unread_refusals: the refusals of declared steps in the handler's thread pools, until it reads one.
-        task_groups: the task groups of asyncio and AnyIO that have started branches, or None before the first.
+        task_groups: the task groups that have started branches, or None before the first.
     """
 
     task_groups: WeakSet[Any] | None = None

@@ -102,6 +102,7 @@ class Call:
         listed: the event that an earlier run stored for this call, or None if there is no such event or the
             gate has skipped it.
         value: a result to store in the call's event.
+        ended: a future to resolve when the call leaves its gate.
         on_cancel: a callback that runs if the call is cancelled, unless an earlier run has already recorded
             the cancellation.
     """
@@ -113,6 +114,7 @@ class Call:
     value: Any = None
     error: BaseException | None = None
     delivery: Join | None = None
+    ended: Join | None = None
     on_cancel: Callable[[], None] | None = None
 
     def __init__(self, key: str, branch: Origin, *, is_journalled: bool, is_optional: bool) -> None:

@@ -21,7 +21,7 @@ if __name__ == "__main__":
         "--cache", nargs="+", default=CACHE_MODES, choices=CACHE_MODES, help="programs take the modes in turn"
     )
     parser.add_argument("--debug", action="store_true", help="also debug each run once it has ended")
-    parser.add_argument("--sagas", action="store_true", help="give all steps undo=, and roll each run back")
+    parser.add_argument("--sagas", action="store_true", help="give all steps undo=; roll back or complete")
     options = parser.parse_args()
     kind = DebuggedTrial if options.debug else SagaTrial if options.sagas else Trial
     sys.exit(play_cases(options, partial(make_trial, kind, options.cache)))

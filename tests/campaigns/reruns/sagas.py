@@ -1,4 +1,4 @@
-"""Rolling back a generated handler whose steps all have ``undo=``, also from the middle of a step."""
+"""Ending a generated handler whose steps all have ``undo=``: by a rollback at any step, or by completing."""
 
 import asyncio
 import contextvars
@@ -8,18 +8,20 @@ from dataclasses import replace
 
 from tests.campaigns.reruns.trial import Trial
 
-ENDINGS = ("cancelled at its end", "cancelled in a step", "failed in a step")
+ENDINGS = ("cancelled at its end", "cancelled in a step", "failed in a step", "completed", "completed")
 
 
 class SagaTrial(Trial):
-    """A trial that ends in a rollback. A run that is cancelled in a step meets its disturbance too."""
+    """A trial with one of ``ENDINGS``. A run that is cancelled in a step meets its disturbance too."""
 
     def __init__(self, program, cache="off"):
         chance = random.Random(f"{program.seed} saga")
         self.ending, self.cancelled_at = chance.choice(ENDINGS), chance.randint(1, program.at_step + 2)
         fails = self.ending == "failed in a step"
         disturbance = "retry" if fails else program.disturbance
-        super().__init__(replace(program, form="undo", is_rolled_back=True, disturbance=disturbance), cache)
+        is_rolled_back = self.ending != "completed"
+        program = replace(program, form="undo", is_rolled_back=is_rolled_back, disturbance=disturbance)
+        super().__init__(program, cache)
         self.retries = 0 if fails else self.retries
         self.counts, self.cancelling = Counter(), None
 
@@ -45,11 +47,12 @@ class SagaTrial(Trial):
 
     async def judge(self, run):
         view = await run.view()
-        if view.public_state not in ("cancelled", "failed") or view.failure_category == "rollback_failed":
+        states = ("cancelled", "failed") if self.program.is_rolled_back else ("completed",)
+        if view.public_state not in states or view.failure_category == "rollback_failed":
             self.faults.append(f"it is {view.public_state}: {view.failure_reason or await run.explain()}")
-        await self.judge_effects(run, is_rolled_back=True)
+        await self.judge_effects(run, is_rolled_back=self.program.is_rolled_back)
         self.counts[f"runs {view.public_state}"] += 1
-        self.counts["undone tries whose result the handler never got"] += sum(
+        self.counts[f"undone tries whose result a {view.public_state} run never got"] += sum(
             undone == 1 and effect.split("#")[0] not in self.returned
             for effect, undone in self.effects.items()
         )

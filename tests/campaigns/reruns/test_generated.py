@@ -45,7 +45,7 @@ async def test_debug_ends_as_the_run_did(number):
 
 
 @pytest.mark.parametrize("number", range(24))
-async def test_a_rollback_undoes_every_step_with_undo(number):
+async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cancelled_ones(number):
     program = generate(4, number)
     assert await SagaTrial(program).play() == [], str(program)
 

@@ -5,6 +5,7 @@ not compared, and a step that a crash cuts off may run again. The values that do
 also compared with those of a run on plain asyncio.
 
 A rollback must undo each try of a step with ``undo=`` once, unless that try has raised or lost their worker.
+A run that completes must undo those that it has given up, and none that it uses.
 """
 
 import asyncio
@@ -148,8 +149,18 @@ class Trial:
         recorded = b"".join(entry.value or b"" for entry in journal.entries)
         for effect, undone in self.effects.items():
             is_excused = type(undone) is str and f'"{effect}"'.encode() not in recorded
-            if undone != is_rolled_back and not is_excused and (is_rolled_back or type(undone) is int):
+            if not (is_excused or undone in ((1,) if is_rolled_back else self.undos_at_completion(effect))):
                 self.faults.append(f"the effect {effect} was undone {undone} times")
+
+    def undos_at_completion(self, effect):
+        """Return the values of ``effects`` that are right for a try of a run that has completed."""
+        kept = (0, "lost their worker")
+        if repr(effect) in self.values.get(f". {self.program.source.split()[-1]}", ""):
+            return kept
+        is_seen = effect.split("#")[0] in self.returned or any(effect in one for one in self.values.values())
+        # A failed group undoes nothing, and a retry may take a path that does not reach the step.
+        may_stay = is_seen or "that fails" in self.program.source or self.retries
+        return (*kept, 1) if may_stay else (1,)
 
     def step_begins(self, number):
         """Do nothing. Any thread may call this."""

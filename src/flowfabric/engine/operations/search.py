@@ -31,8 +31,8 @@ from flowfabric.core.outlines import fields_of, required_bytes
 from flowfabric.core.projection import project
 from flowfabric.core.records import Execution, Flow, KeyReservation, Lane, Payload, flow_identity
 from flowfabric.core.rules.lanes import under_lane
-from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.rules.shared.lost_steps import steps_not_undone
+from flowfabric.core.rules.submissions import key_reservation_identity
 from flowfabric.core.state import blocking_detail, public_state
 from flowfabric.core.vocabulary import LeaseState
 from flowfabric.engine.operations import lists

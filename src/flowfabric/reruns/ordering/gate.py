@@ -261,6 +261,8 @@ class Gate:
             self._arrivals.addable.pop(call, None)
         if self._restorations is not None:
             self._restorations.leave(call)
+        if call.ended is not None:
+            call.ended.wake()
         self.stop_looking(call)
 
     def _is_added(self, call: Call, place: int) -> bool:

@@ -154,7 +154,12 @@ class Undo:
         return self._journal_key
 
     async def register(self, call: JournalCall, step_key: JournalKey, result: Any) -> None:
-        """Register the compensation of a recorded step, from within ``call``."""
+        """Register the compensation of a recorded step, from within ``call``, and pass on a cancellation."""
+        await self._register(call, step_key, result)
+        if call.is_cancel_requested:
+            raise asyncio.CancelledError
+
+    async def _register(self, call: JournalCall, step_key: JournalKey, result: Any) -> None:
         journal_key = self._journal_key or self.allocate_key(result)
         await register_undo(self._runtime, call, journal_key, step_key, self._compensation(result))
         self._step_key = step_key
@@ -164,7 +169,7 @@ class Undo:
         """Register for an item of a ``map`` that has failed, whose items a re-run need not start."""
         journal = self._runtime.journal
         if self._step_key is None and (entry := journal.get(step_key, Role.STEP)) is not None:
-            await self.register(map_call, step_key, journal.value_of(entry, return_type(self._step_call)))
+            await self._register(map_call, step_key, journal.value_of(entry, return_type(self._step_call)))
 
     def withhold_result(self, *, is_given_up: bool) -> None:
         """Take note that the handler does not get the step's result, if there is one."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 from typing import TYPE_CHECKING, Any, Final
@@ -146,8 +145,6 @@ async def run_step(
                 repeat_change(runtime, entry, function, returns)
             if register is not None:
                 await register(call, journal_key, journal.value_of(entry, returns))
-                if call.is_cancel_requested:
-                    raise asyncio.CancelledError
             return journal.value_of(entry, returns)
         require_recordable(runtime, journal_key, returns)
         call.arguments, call.function = call.arguments or function, function
@@ -191,8 +188,6 @@ async def run_step(
             raise
         if register is not None:
             await register(call, journal_key, journal.value_of(entry, returns))
-            if call.is_cancel_requested:
-                raise asyncio.CancelledError
         call.precedes_registration = options.shield and not is_compensation
         if journal.leased.lease.phase is Phase.HANDING_OVER:
             journal.compensations.after_finished_step.add(call.branch.path)

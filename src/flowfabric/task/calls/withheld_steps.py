@@ -105,7 +105,7 @@ async def _undo(runtime: Runtime, shielded: ShieldedSteps, step_key: JournalKey,
         if not runtime.claim.is_strictness_waived:
             runtime.leased.lease.hold_back(
                 f"the handler has given up the step {step}, but its compensation {name!r} has raised "
-                f"{type(error).__name__}. Repair the compensation, or undo the step by hand and waive the run",
+                f"{type(error).__name__}. Repair the compensation, or undo the step by hand and waive",
                 if_waived=f"the run completes even if {step} is not undone",
             )
         _warn(runtime, step_key, "its compensation has failed, and the run is waived")

@@ -69,7 +69,10 @@ class BackgroundSteps:
         limit = journal.recorded.get(self._limit_key)
         if limit is not None and journal.claim.is_strictness_waived:
             self._is_overdue = (limit.wake_at or 0) <= journal.now_ms
-        journal.background, self._timer = self, self._loop.call_later(STEPS_S, self.expire, context=Context())
+        journal.background, self._timer = (
+            self,
+            self._loop.call_later(STEPS_S, self._expire, context=Context()),
+        )
         try:
             while not journal.leased.lease.is_interrupted:
                 calls = self._open_calls()
@@ -96,13 +99,19 @@ class BackgroundSteps:
             entry = await journal.record_sleep(self._limit_key, Role.TIMER, await journal.now() + left_ms)
         return entry.wake_at or 0
 
-    def expire(self) -> None:
+    def expire_unless_woken(self, pause_s: float) -> float:
+        """End the wait at its stored limit, unless a last look at the steps' waits has returned no pause."""
+        if pause_s:
+            self._expire()
+        return pause_s
+
+    def _expire(self) -> None:
         """End the wait, unless the handler is paused in memory."""
         if self._journal.leased.lease.is_open:
             self._is_overdue = True
             self._changed.wake()
         else:
-            self._timer = self._loop.call_later(STEPS_S, self.expire, context=Context())
+            self._timer = self._loop.call_later(STEPS_S, self._expire, context=Context())
 
     def _open_calls(self) -> list[JournalCall]:
         """Return the calls of uncancelled tasks, except those that may be waits."""

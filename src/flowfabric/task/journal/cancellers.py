@@ -1,7 +1,7 @@
 """Telling a step that a sibling's failure has cancelled from one that the handler has given up.
 
 Groups are the only source of the former, so any other cancellation is a lost race, a timeout or the handler's
-own ``cancel()``. The innermost cause counts. Causes are events of the stored order, so a re-run finds the same.
+own ``cancel()``. The innermost cause counts. A re-run finds the same one, because it follows the order.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def is_given_up(branch: Branch, called_at: int) -> bool:
-    """Return whether a call that a branch made at this tick was cancelled other than for a sibling's failure."""
+    """Return whether a call from this tick was cancelled for another reason than a sibling's failure."""
     assert branch.gate is not None
     timed_out = {timer.task for timer in branch.gate.timers.fired if timer.fired_at[0] > called_at}
     failed_hosts = {host_of(group) for group in branch.run.task_groups or () if _errors_of(group)}
@@ -34,7 +34,7 @@ def is_given_up(branch: Branch, called_at: int) -> bool:
 
 def _has_failed(group: Any) -> bool:
     """Return whether a task or the body of a task group has raised an exception."""
-    # asyncio keeps its body's exception to itself, but has no other reason to abort under an uncancelled host.
+    # asyncio does not list the body's exception, but has no other reason to abort under an uncancelled host.
     is_aborting, host = getattr(group, "_aborting", False), host_of(group)
     return bool(_errors_of(group)) or (
         is_aborting and isinstance(host, asyncio.Task) and not host.cancelling()

@@ -573,7 +573,6 @@ class JournalCall(Call):
         precedes_registration: whether this run has recorded the call, a shielded step or a note after one.
         is_step: whether the call is a step, or a ``map`` of steps.
         is_brief: whether it is a group's own call, which never waits.
-        ended: a future to resolve when the call ends.
     """
 
     branch: Branch
@@ -590,7 +589,6 @@ class JournalCall(Call):
     follows: Sequence[OpenStep] = ()
     shielded_at = 0
     has_undo = precedes_registration = is_step = is_brief = False
-    ended: Join | None = None
     _stored_at: JournalKey | None = None
     _is_concurrent = False
 
@@ -679,8 +677,6 @@ class JournalCall(Call):
                 self.branch.note_cancelled_call()
                 journal.compensations.note_cancelled_call(self.branch)
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
-            if self.ended is not None:
-                self.ended.wake()
             if self.is_journalled:
                 journal.run.leave_step(self.task)
             if log is not None and is_gated:

@@ -288,7 +288,7 @@ class Waits:
         """Return the waits that are not over."""
         return [wait for wait in self._waits if not wait.over.done()]
 
-    async def _look(self) -> float:
+    async def _look(self) -> float:  # noqa: C901 - the reasons to stay, in their order
         """Resolve the waits that are over, or suspend the handler if no branch is busy.
 
         Returns:
@@ -320,9 +320,7 @@ class Waits:
         if (background := self._journal.background) is not None:
             instants.append(await background.stored_limit())
             if instants[-1] <= self._journal.now_ms:
-                if pause_s := await self._stay(waits, POLL_S_MIN):
-                    background.expire()
-                return pause_s
+                return background.expire_unless_woken(await self._stay(waits, POLL_S_MIN))
 
         # No event may be delivered between the following writes and the command that releases the lease.
         for gate_log in list(self._journal.logs.values()):

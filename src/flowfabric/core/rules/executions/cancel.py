@@ -25,9 +25,9 @@ from flowfabric.core.rules.executions.complete import retry_policy_of, schedule_
 from flowfabric.core.rules.executions.read import find_execution
 from flowfabric.core.rules.rollback.compensations import finish_rollback, roll_back_first
 from flowfabric.core.rules.shared.fencing import check_lease, fence_from_parts, is_stopping, not_active
+from flowfabric.core.rules.shared.lost_steps import keep_lost_steps
 from flowfabric.core.rules.shared.operator_log import log_action
 from flowfabric.core.rules.shared.rounds import begin_pending_round
-from flowfabric.core.rules.shared.lost_steps import keep_lost_steps
 from flowfabric.core.rules.shared.transitions import end_attempt, end_execution
 from flowfabric.core.rules.suspensions.resume import abandon_suspension
 from flowfabric.core.state import is_terminal, public_state

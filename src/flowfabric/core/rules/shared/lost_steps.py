@@ -1,7 +1,7 @@
 """The shielded steps that were running under a lease that was lost, and those that workers have left.
 
 A lost step counts as interrupted until a later try of it starts. From then on, the new lease and its worker
-account for it. A lease knows only the steps' names, so the next worker lists the calls that it can tell apart.
+account for it. A lease knows only the steps' names, so the next worker lists the calls that it reaches.
 """
 
 from __future__ import annotations
