@@ -54,8 +54,7 @@ def explain(facts: Facts) -> Explanation:
         )
     if facts.left_steps:
         reason = _with_left_steps(reason, facts)
-    if execution.background_failures:
-        reason = _with_background_failures(reason, execution.background_failures)
+    reason = _with_background_failures(reason, execution.background_failures)
     if execution.lock is not None:
         reason = _with_lock(reason, facts)
     if execution.overlap is not None and execution.overlap.newest_id:
@@ -139,6 +138,8 @@ def _with_left_steps(reason: Reason, facts: Facts) -> Reason:
 
 
 def _with_background_failures(reason: Reason, failures: tuple[tuple[str, str], ...]) -> Reason:
+    if not failures:
+        return reason
     calls = listing([f"{call} raised {error_class}" for call, error_class in failures])
     tasks = "tasks that the handler did" if failures[1:] else "a task that the handler did"
     sentence = f"In {tasks} not await, {calls}."

@@ -105,7 +105,7 @@ def record_sleep(work: Work, args: RecordSleepArgs) -> RecordStepResult:
     return recorded
 
 
-def _record(
+def _record(  # noqa: C901 - every step passes here, so each condition spares it a call
     work: Work,
     args: RecordStepArgs | RecordSleepArgs,
     kind: JournalKind,

@@ -69,10 +69,8 @@ class BackgroundSteps:
         limit = journal.recorded.get(self._limit_key)
         if limit is not None and journal.claim.is_strictness_waived:
             self._is_overdue = (limit.wake_at or 0) <= journal.now_ms
-        journal.background, self._timer = (
-            self,
-            self._loop.call_later(STEPS_S, self._expire, context=Context()),
-        )
+        journal.background = self
+        self._timer = self._loop.call_later(STEPS_S, self._expire, context=Context())
         try:
             while not journal.leased.lease.is_interrupted:
                 calls = self._open_calls()
