@@ -55,7 +55,7 @@ BY_NAME = {
     "input_binding": InputBinding(positional=("order",)),
     "failing": (records.FailingCall(error="down", reason_id="id", since=1, failed_at=1, next_try_at=LATER),),
     "last_request": records.LastRequest("planted", b""),
-    "left_steps": (("book", False),),
+    "left_step_names": (("book", False),),
     "lock": records.LockUse(name="account", request_number=3),
     "overlap": records.OverlapUse(
         newest_id="newest", policy=OverlapPolicy(action=OverlapAction.SKIP), submissions=3

@@ -73,7 +73,8 @@ def step(
             ``await task.step(function, ...)``, and a sync handler runs an async one without ``await``.
         name: the step's name in the journal. Defaults to the function's.
         undo: a compensation, which a rollback calls with the step's result and then its arguments. The step
-            is shielded, and no cancellation by its handler interrupts a try.
+            is shielded, and no cancellation by its handler interrupts a try. If a lost race, a timeout
+            or ``cancel()`` cancels the step, it is undone even if the run completes.
         **options: the options of ``Task.with_options``.
 
     Raises:

@@ -357,6 +357,9 @@ SITUATIONS = {
         left_steps=(LeftStep("a", 0, True), LeftStep("b", 0, True), *[LeftStep("c", 0)] * 98),
         **FAILED,
     ),
+    "failed, with a background failure": ended(
+        TerminalOutcome.FAILED, background_failures=(("'mail'", "OSError"),), **FAILED
+    ),
     "failed too often": ended(TerminalOutcome.FAILED, replay_count=1_000, **FAILED),
     "failed in a rollback": ended(TerminalOutcome.FAILED, **FAILED, **rollback()),
     "rolled back": ended(TerminalOutcome.FAILED, **FAILED, **rollback(left=2, is_finished=True)),

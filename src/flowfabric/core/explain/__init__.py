@@ -141,8 +141,7 @@ def _with_background_failures(reason: Reason, failures: tuple[tuple[str, str], .
     if not failures:
         return reason
     calls = listing([f"{call} raised {error_class}" for call, error_class in failures])
-    tasks = "tasks that the handler did" if failures[1:] else "a task that the handler did"
-    sentence = f"In {tasks} not await, {calls}."
+    sentence = f"In the background, {calls}, which the handler never saw."
     return _extended(reason, sentence, background_failures=tuple(call for call, _ in failures))
 
 

@@ -651,7 +651,7 @@ class Execution(Record, rename=SHORT_NAMES):
     """The number of ``compensations`` that have run outside a rollback, for steps that were given up."""
     lost_steps: tuple[str, ...] = ()
     """The journal names of the shielded steps that have lost their lease; see ``rules.shared.lost_steps``."""
-    left_steps: tuple[tuple[str, bool], ...] = ()
+    left_step_names: tuple[tuple[str, bool], ...] = ()
     """The first own names in the journal's latest list of left steps, each with ``LeftStep.is_lost``."""
 
     def __post_init__(self) -> None:

@@ -54,7 +54,7 @@ def note_entry(work: Work, execution: Execution, entry: JournalRecord) -> None:
     if name == LEFT_STEPS_NAME:
         steps = sorted(decode_left_steps(entry.value), key=lambda step: not step.is_lost)
         names = dict.fromkeys((step.own_name, step.is_lost) for step in steps)
-        work.edit(execution).left_steps = tuple(names)[:NAMED_MAX]
+        work.edit(execution).left_step_names = tuple(names)[:NAMED_MAX]
     elif entry.role in (Role.TRY, Role.FAILURE) and (owner := owner_of(name)):
         if (lease := execution.lease) is not None and owner[0] in lease.shielded_steps:
             running = list(lease.shielded_steps)
@@ -69,5 +69,5 @@ def steps_not_undone(execution: Execution) -> tuple[str, ...]:
     if execution.outcome is TerminalOutcome.NONE or not execution.has_shielded:
         return ()
     has_completed = execution.outcome is TerminalOutcome.SUCCESS
-    left = (name for name, is_lost in execution.left_steps if is_lost or not has_completed)
+    left = (name for name, is_lost in execution.left_step_names if is_lost or not has_completed)
     return tuple(dict.fromkeys((*left, *(step_title(name) for name in execution.lost_steps))))[:NAMED_MAX]

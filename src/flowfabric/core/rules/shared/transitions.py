@@ -711,7 +711,7 @@ def forget_journal(execution: Execution) -> None:
     execution.is_undone_elsewhere = execution.needs_format_5 = execution.is_strictness_waived = False
     execution.earlier_ends = execution.undone_count = 0
     execution.has_shielded = execution.expects_compensation = False
-    execution.lost_steps = execution.left_steps = ()
+    execution.lost_steps = execution.left_step_names = ()
     execution.rollback = execution.first_drift = None
     execution.published_waitpoint_ids = execution.background_failures = ()
 
