@@ -82,7 +82,7 @@ async def list_executions(arguments: Namespace) -> int:
 
 def _why(entry: ExecutionSummary) -> str:
     if (failing := entry.failing) is None:
-        left = entry.steps_not_undone and f"not undone: {', '.join(entry.steps_not_undone)}"
+        left = f"not undone: {', '.join(entry.steps_not_undone)}" if entry.steps_not_undone else ""
         return "; ".join(filter(None, (left, entry.blocking_detail, entry.reason)))
     blocked = "" if entry.public_state is PublicState.DELAYED else entry.blocking_detail
     return "; ".join(filter(None, (blocked, shown_try(failing))))

@@ -108,3 +108,13 @@ class Checks(Protocol):
 
     def rewind(self, names: set[str]) -> None:
         """Forget the uses of these names, because a step's next try makes them again."""
+
+
+class BackgroundWait(Protocol):
+    """The wait of a handler that has returned for its tasks' steps, as a suspension sees it."""
+
+    async def stored_limit(self) -> int:
+        """Return the wait's limit by the store's clock."""
+
+    def expire_unless_woken(self, pause_s: float) -> float:
+        """End the wait, unless a last look at the steps' waits has returned no pause."""

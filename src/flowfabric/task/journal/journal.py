@@ -33,7 +33,7 @@ from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick
 from flowfabric.reruns.interrupts import Interrupt
 from flowfabric.reruns.lifetimes.unwinding import note_interrupt
 from flowfabric.reruns.ordering.gate import Gate
-from flowfabric.task.journal.checks import Ending, KeyRequest, Repetition
+from flowfabric.task.journal.checks import BackgroundWait, Ending, KeyRequest, Repetition
 from flowfabric.task.journal.cleanup_warnings import MAY_BE_SKIPPED, warn_of_cleanup
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.endings import store_ending
@@ -53,7 +53,6 @@ if TYPE_CHECKING:
 
     from flowfabric.contracts.journal import JournalEntry
     from flowfabric.reruns.branches import BranchingRun
-    from flowfabric.task.journal.background_steps import BackgroundSteps
     from flowfabric.task.journal.deployment import Deployment
     from flowfabric.task.leases.engine import LeasedEngine
     from flowfabric.task.leases.lease import Lease
@@ -95,7 +94,7 @@ class Journal(Entries):
     slip: Slip | None = None
     returned_failures: ReturnedFailures | None = None
     shielded: ShieldedSteps | None = None
-    background: BackgroundSteps | None = None
+    background: BackgroundWait | None = None
 
     def __init__(
         self,

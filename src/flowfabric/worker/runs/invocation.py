@@ -32,13 +32,13 @@ from flowfabric.reruns.lifetimes.unwinding import AWAITED_S, end_tasks, unwindin
 from flowfabric.reruns.sync.threads import HandlerThread, run_in_thread
 from flowfabric.task import SyncTask, Task
 from flowfabric.task.base import runtime_of
+from flowfabric.task.calls.background_steps import finish_background_steps
 from flowfabric.task.calls.restarts import NOT_RETURNED
 from flowfabric.task.calls.rollback import roll_back, run_on_end
 from flowfabric.task.calls.run_calls import JournalledCalls
 from flowfabric.task.calls.tries import call_in_process
 from flowfabric.task.calls.withheld_steps import undo_withheld_steps
 from flowfabric.task.decoded import keep_arguments
-from flowfabric.task.journal.background_steps import finish_background_steps
 from flowfabric.task.journal.cleanup_warnings import SKIPS_CLAUSE, warn_of_cleanup
 from flowfabric.task.journal.deployment import Deployment
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
