@@ -281,9 +281,7 @@ async def test_cleanup_code_runs_to_its_end(ending, did, monkeypatch):
     assert len(set(did)) == 5
 
 
-@pytest.mark.parametrize(
-    ("stop", "runs_step"), [("cancel", True), ("rollback", True), ("timeout", True), ("revoke", False)]
-)
+@pytest.mark.parametrize(("stop", "runs_step"), [("cancel", True), ("timeout", True), ("revoke", False)])
 async def test_a_finally_block_runs_its_step_only_if_the_attempt_really_ends(app, did, stop, runs_step):
     is_running, has_unwound = asyncio.Event(), asyncio.Event()
 
@@ -291,10 +289,8 @@ async def test_a_finally_block_runs_its_step_only_if_the_attempt_really_ends(app
         is_running.set()
         await asyncio.Event().wait()
 
-    @app.handler
+    @app.handler(retries=1)
     async def job(task: Task):
-        if stop == "rollback":
-            await task.on_rollback("undo", int)
         try:
             await task.step("train", train)
         finally:

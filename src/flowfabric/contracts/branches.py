@@ -156,6 +156,8 @@ class SuspendBranchesArgs(Command[SuspendBranchesResult]):
     """The replies and notes of ``executions`` that end the wait too."""
     retried_tries: RetriedTries | None = None
     """The failing calls, which replace those that the run lists. None leaves that list as it is."""
+    expects_cleanup: bool = False
+    """Whether the handler waits where a cancellation runs steps, as inside ``try`` with ``finally``."""
 
     @property
     def is_single_wait(self) -> bool:

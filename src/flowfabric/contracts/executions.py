@@ -327,6 +327,8 @@ class DelayExecutionArgs(Command[DelayExecutionResult]):
     """A sleep until ``delay_until`` to record in the same commit. This requires ``fence``."""
     retried_tries: RetriedTries | None = None
     """The failing calls, which replace those that the run lists. None leaves that list as it is."""
+    expects_cleanup: bool | None = None
+    """See ``SuspendBranchesArgs``. None keeps what the run's earlier commands have said."""
 
     def validate(self) -> None:
         """Require a fence for recording a sleep."""

@@ -372,6 +372,8 @@ class ClaimedWork(Value):
     """The journal names of the shielded steps that have lost their lease, and have not been tried again."""
     edition: Amount = 1
     """The edition of the rules by which the handler runs; see ``ClaimBatchArgs``."""
+    runs_cleanup: bool = False
+    """Whether the rollback first runs the steps of the handler's ``finally`` blocks and context managers."""
 
     @property
     def has_earlier_rules(self) -> bool:
@@ -508,6 +510,8 @@ class RenewLeaseArgs(Command[RenewLeaseResult]):
     """The journal name of such a step that is about to start. It is refused if the run is ending."""
     shielded_ordinals: Annotated[tuple[Ordinal, ...], Meta(max_length=RUNNING_STEPS_MAX)] = ()
     """The ordinals of ``shielded_steps``, by which the store leaves out those that are recorded by now."""
+    expects_cleanup: bool = False
+    """See ``RecordStepArgs``."""
 
 
 class StopReported(Outcome, tag="Reported"):
@@ -530,6 +534,8 @@ class ReportStopArgs(Command[ReportStopResult]):
     execution_id: ExecutionId
     fence: LeaseFence
     has_stopped: bool = True
+    cleans_up: bool = False
+    """Whether the handler runs clean-up steps after its run's end, so no replay may keep the journal."""
 
 
 class LeaseMarkedExpired(Outcome, tag="MarkedExpired"):

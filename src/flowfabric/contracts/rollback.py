@@ -49,6 +49,8 @@ class RollbackInfo(Value):
     """How often the journal was replayed after its ``on_end`` functions. It is their entries' ordinal."""
     shielded_steps: tuple[str, ...] = ()
     """The journal names of the shielded steps that were running, and whose end no worker has reported."""
+    lease_epoch: Amount = 0
+    """The epoch of the last lease before the rollback, or 0 if that is unknown."""
 
 
 class RollbackCause(Value):

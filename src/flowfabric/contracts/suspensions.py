@@ -205,6 +205,8 @@ class SuspendExecutionArgs(Command[SuspendOutcome]):
     """
     idempotency_key: IdempotencyKey | None = None
     now: TimestampMs | None = None
+    expects_cleanup: bool = False
+    """See ``SuspendBranchesArgs``."""
 
     def __post_init__(self) -> None:
         promote_to_word(self, "reason_code", SuspensionReasonCode)

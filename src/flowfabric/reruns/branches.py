@@ -120,6 +120,7 @@ class Try(CancelScope):
         is_cut_short: whether a call in this try was refused by the lease, or by a scope around the step.
         has_deadline: whether the step has a deadline, which cancels the children that it waits for.
         outlasts_caller: whether the try goes on when the handler cancels its step, which has ``undo=``.
+        is_unrecorded: whether the try cleans up after its run has ended, as the steps inside it then do.
         shielded_task: the asyncio task of this try, if a cancellation of the run waits for it.
         open_waits: the number of waits in such a try.
         thread: the id of the thread that runs the step's function, if ``asyncio.to_thread`` has chosen it.
@@ -127,7 +128,7 @@ class Try(CancelScope):
     """
 
     in_transaction = is_cleanup = has_committed = has_ended = is_cut_short = has_deadline = False
-    outlasts_caller = False
+    outlasts_caller = is_unrecorded = False
     shielded_task: asyncio.Task[Any] | None = None
     open_waits = thread = 0
     timeout: Any = None
@@ -221,6 +222,8 @@ class Branch:
 
         Branches with the same path share this mapping.
         """
+        if run.on_branch is not None:
+            run.on_branch(self)
 
     @property
     def is_calling(self) -> bool:
@@ -416,10 +419,12 @@ class BranchingRun(HandlerRun):
         step_of_thread: the branch of the step that a sync handler's own thread is running, or None.
         unread_refusals: the refusals of declared steps in the handler's thread pools, until it reads one.
         task_groups: the task groups that have started branches, or None before the first.
+        on_branch: a function to call with each new branch, from the code that starts it.
     """
 
     task_groups: WeakSet[Any] | None = None
     function: Any = None
+    on_branch: Callable[[Branch], None] | None = None
     runtime: ref[Any] | None = None
     unwinding: Unwinding | None = None
     step_of_thread: Branch | None = None

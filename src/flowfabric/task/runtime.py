@@ -22,6 +22,7 @@ from flowfabric.reruns.sync.crashed_threads import freeze_thread
 from flowfabric.reruns.sync.threads import CallingThread
 from flowfabric.task.budgets import Spending
 from flowfabric.task.child_groups import Children
+from flowfabric.task.cleanup_steps import has_cleanup_steps
 from flowfabric.task.journal.entries import label_of
 from flowfabric.task.journal.journal import Journal
 from flowfabric.task.journal.reserved_blocks import enclosing_reservations
@@ -165,6 +166,14 @@ class Runtime:
     def outside_ids(self) -> frozenset[int]:
         """The ids of the dependencies and of the handler's closure cells, which no fingerprint covers."""
         return self._current_sources().outside_ids() if self.claim.journal_format >= FORMAT_5 else frozenset()
+
+    @Part
+    def has_cleanup_steps(self) -> bool:
+        """Whether a cancellation must wait for the running handler, and then run its clean-up blocks."""
+        handler = self._deployment.handler
+        return (
+            not self.claim.has_earlier_rules and handler is not None and has_cleanup_steps(handler.function)
+        )
 
     @Part
     def _basis(self) -> int:

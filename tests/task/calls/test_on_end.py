@@ -2,9 +2,7 @@
 
 import asyncio
 import itertools
-import threading
 import time
-from contextlib import suppress
 
 import pytest
 
@@ -306,109 +304,6 @@ async def test_a_strict_simulation_still_finds_a_varying_result(simulating):
     async with simulating(ff, strict=True):
         with pytest.raises(Stuck, match="another result"):
             await (await ff.submit(job)).result()
-
-
-async def step_in_finally(task: Task):
-    try:
-        await task.sleep(1)
-    finally:
-        await task.step("free", int)
-
-
-def step_in_finally_of_thread(task: SyncTask):
-    try:
-        task.sleep(1)
-    finally:
-        task.step("free", int)
-
-
-async def step_in_finally_of_branch(task: Task):
-    await task.gather(step_in_finally(task), task.sleep(2))
-
-
-async def wait_in_finally(task: Task):
-    try:
-        await task.step("work", int)
-    finally:
-        async with task.reserve(tokens=1):
-            await task.step("free", task.sleep, 1)
-
-
-@pytest.mark.parametrize(
-    "function", [step_in_finally, step_in_finally_of_thread, step_in_finally_of_branch, wait_in_finally]
-)
-async def test_a_call_that_a_cancellation_would_skip_gets_one_warning(ff, sim, caplog, function):
-    handler = ff.handler(function)
-    for _ in range(2):
-        await (await ff.submit(handler, limits={"tokens": 9})).result()
-    assert caplog.text.count("task.on_end") == (function is not wait_in_finally)
-
-
-@pytest.mark.parametrize("has_compensation", [False, True])
-@pytest.mark.parametrize("block", ["finally", "except", "swallowed", "inside the step", "usage", "none"])
-async def test_a_call_in_a_cancelled_handlers_clean_up_gets_the_warning(
-    ff, sim, caplog, block, has_compensation
-):
-    began = asyncio.Event()
-
-    async def work(task):
-        began.set()
-        try:
-            await asyncio.sleep(3_600)
-        finally:
-            if block == "inside the step":
-                await task.report_usage(tokens=1)
-
-    @ff.handler
-    async def job(task: Task):
-        if has_compensation:
-            await task.on_end("record", int)
-        try:
-            await asyncio.gather(task.step("work", work, task), task.step("more", int))
-        except asyncio.CancelledError:
-            if block == "swallowed":
-                with suppress(BaseException):
-                    await task.step("free", int)
-                return
-            if block == "except":
-                await task.note(stage="failed")
-            raise
-        finally:
-            if block == "finally":
-                await task.step("free", int)
-            if block == "usage":
-                await task.report_usage(tokens=1)
-
-    run = await ff.submit(job)
-    await began.wait()
-    await run.cancel()
-    await sim.settle()
-    assert await run.state() == "cancelled"
-    assert caplog.text.count("task.on_end") == (block not in ("inside the step", "usage", "none"))
-
-
-@pytest.mark.slow
-async def test_a_thread_that_outlives_its_cancelled_run_gets_the_warning(ff, sim, caplog):
-    began, may_end, ended = threading.Event(), threading.Event(), threading.Event()
-
-    @ff.handler
-    def job(task: SyncTask):
-        try:
-            task.step("work", lambda: began.set() or may_end.wait(30))
-        finally:
-            with suppress(BaseException):
-                task.step("free", int)
-            ended.set()
-
-    run = await ff.submit(job)
-    await asyncio.to_thread(began.wait, 30)
-    await run.cancel()
-    async with asyncio.timeout(30):
-        while "is stopped" not in caplog.text:
-            await asyncio.sleep(0.01)
-    may_end.set()
-    assert await asyncio.to_thread(ended.wait, 30)
-    assert caplog.text.count("task.on_end") == 1
 
 
 @pytest.mark.parametrize("block", ["finally", "except", "note", "on_end"])

@@ -1,4 +1,4 @@
-"""A worker warns about an ``except CancelledError`` block that a cancellation during a wait would skip."""
+"""A cancellation during a wait needs a worker if an ``except CancelledError`` block may call a step."""
 
 import asyncio
 from asyncio import CancelledError
@@ -81,26 +81,21 @@ async def in_a_library(task):
     await asyncio.wait_for(task.sleep(60), 600)
 
 
-BY_PLACE = f"'job' has an except CancelledError block at {__file__}:"
-BY_CALL = "'job' calls 'free' in a finally or except block"  # A suspension cancels a branch.
-SKIPPED = {
-    going_on: BY_PLACE,
-    around_a_sleep: BY_PLACE,
-    around_a_backoff: BY_PLACE,
-    in_gather: BY_CALL,
-    in_a_task_group: BY_CALL,
-}
+WITH_CALLS = [around_a_sleep, around_a_backoff, in_gather, in_a_task_group]
 
 
-@pytest.mark.parametrize("body", [*SKIPPED, without_an_await, outside_the_try, in_a_library, in_a_listener])
-async def test_a_block_that_awaits_or_goes_on_is_reported_once(ff, sim, caplog, body):
+@pytest.mark.parametrize(
+    "body", [*WITH_CALLS, going_on, without_an_await, outside_the_try, in_a_library, in_a_listener]
+)
+async def test_only_a_block_that_awaits_needs_a_worker(ff, sim, body):
     @ff.handler
     async def job(task: Task):
         await body(task)
-        return "done"
 
-    for _ in range(2):
-        assert await (await ff.submit(job)).result() == "done"
-    warnings = [message for message in caplog.messages if "Rule 6" in message]
-    assert len(warnings) == (body in SKIPPED)
-    assert all(SKIPPED[body] in text for text in warnings)
+    run = await ff.submit(job)
+    await sim.settle()
+    await ff.pause_lane("default")
+    await run.cancel()
+    assert (await run.state() == "cancelled") == (body not in WITH_CALLS)
+    await ff.resume_lane("default")
+    assert ((await run.wait()).public_state, sim.warnings) == ("cancelled", [])

@@ -253,6 +253,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc
     """Whether the handler is re-run even without a registered compensation, because it may reach one."""
     shielded_steps: tuple[str, ...] = ()
     """The shielded steps that were running, until they are recorded or their worker reports its stop."""
+    has_cleaned_up: bool = False
+    """Whether a clean-up block has undone the steps of an execution without compensations."""
 
 
 class PastAttempt(Record):
@@ -625,7 +627,11 @@ class Execution(Record, rename=SHORT_NAMES):
     has_value_waiters: bool = False
     """Whether another execution has ever waited for a reply or a note of this one."""
     expects_compensation: bool = False
-    """Whether the last round began with a compensation, and this one has yet to record a step or to wait."""
+    """Whether a cancellation must re-run the handler, although it may have registered no compensation.
+
+    Either the handler has clean-up steps to run, or the last round began with a compensation, and this one
+    has yet to record a step or to wait.
+    """
     earlier_ends: int = 0
     """How often the journal was replayed after its ``on_end`` functions had run."""
     has_shielded: bool = False
@@ -653,6 +659,8 @@ class Execution(Record, rename=SHORT_NAMES):
     """The journal names of the shielded steps that have lost their lease; see ``rules.shared.lost_steps``."""
     left_step_names: tuple[tuple[str, bool], ...] = ()
     """The first own names in the journal's latest list of left steps, each with ``LeftStep.is_lost``."""
+    expects_cleanup: bool = False
+    """Whether clean-up steps are the reason for ``expects_compensation``, which 0.2.0 honours too."""
 
     def __post_init__(self) -> None:
         if self.tags:
@@ -744,7 +752,18 @@ class Execution(Record, rename=SHORT_NAMES):
     @property
     def may_compensate(self) -> bool:
         """Whether a cancellation may make the execution run compensations of its own."""
-        return self.compensations > 0 or self.has_shielded or self.expects_compensation
+        if self.compensations > 0 or self.has_shielded:
+            return True
+        return self.expects_compensation and self.is_opening
+
+    @property
+    def is_opening(self) -> bool:
+        """Whether ``expects_compensation`` comes from the last round, and not from clean-up steps."""
+        return self.expects_compensation and self.restart_count > 0 and not self.expects_cleanup
+
+    def expect_cleanup(self, *, is_expected: bool) -> None:
+        """Store whether a cancellation must run clean-up steps. ``self`` must be an editable copy."""
+        self.expects_cleanup = self.expects_compensation = is_expected
 
     @property
     def has_full_rollback(self) -> bool:

@@ -200,7 +200,9 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     if finished or due or decided or fitting or ended or values or args.keep_lease:
         for waitpoint in waiting:
             waitpoint.state = WaitpointState.PENDING
-        if not (finished or work.events) and execution.open_waitpoint_ids == before:
+        if is_news := args.expects_cleanup and not execution.expects_cleanup:
+            execution.expect_cleanup(is_expected=True)
+        if not (finished or work.events or is_news) and execution.open_waitpoint_ids == before:
             # Nothing has changed, so discard the edit. Otherwise every poll would write the execution.
             work.discard()
         return BranchesAnswered(
@@ -221,8 +223,8 @@ def suspend_branches(work: Work, args: SuspendBranchesArgs) -> SuspendBranchesRe
     else:
         reset_lost_leases(execution)
         note_progress(work, execution)
-        execution.expects_compensation = False
         yield_lease(work, execution, WAITING_CHILDREN, _blocker(work, args))
+    execution.expect_cleanup(is_expected=args.expects_cleanup)
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     execution.awaited_groups, execution.awaited_headroom = args.child_groups, args.headroom

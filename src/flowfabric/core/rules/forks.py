@@ -25,6 +25,7 @@ from flowfabric.core.rules.corrections import (
     submission_of,
 )
 from flowfabric.core.rules.executions.cancel import cancel
+from flowfabric.core.rules.journal import CLEANUP_ROLES
 from flowfabric.core.rules.notes import notes_of
 from flowfabric.core.rules.originals import depend_on_originals, refuse_fork_without_original
 from flowfabric.core.rules.rollback.forks import share_compensations
@@ -131,6 +132,9 @@ def _is_undone(original: Execution, entries: Iterable[JournalRecord]) -> bool:
     then replayed.
     """
     is_rolled_back = original.has_full_rollback or original.is_undone_elsewhere
+    if original.rollback is not None and original.rollback.has_cleaned_up:
+        # A clean-up block does not say which step it undoes.
+        return any(entry.role in CLEANUP_ROLES or entry.compensation is not None for entry in entries)
     return any(
         is_rolled_back
         or (entry.is_on_end and original.has_fixed_result)

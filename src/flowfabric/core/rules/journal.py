@@ -61,6 +61,8 @@ if TYPE_CHECKING:
 
 TIMED_OUT: Final = "timed_out"
 """The prefix of the close reason of a suspension that timed out."""
+CLEANUP_ROLES: Final = (Role.STEP, Role.CHILDREN, Role.SUBMISSION, Role.RUN_CALL)
+"""The roles of the calls with which a clean-up block can release something."""
 GIVEN_UP: Final = "given_up"
 """The close reason of a waitpoint that the handler has stopped waiting on."""
 NAMED_BYTES_MAX: Final = 65_536
@@ -161,8 +163,9 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
             note_entry(work, execution, entry)
         if (failed_try or execution.failing) and not must_stop:
             _update_failing(work, args, entry)
-        if execution.expects_compensation and role in (Role.STEP, Role.SLEEP, Role.TRY):
-            work.edit(execution).expects_compensation = False
+        expects_cleanup = step is not None and step.expects_cleanup
+        if expects_cleanup or execution.expects_compensation or execution.rollback:
+            _update_cleanup(work, work.execution(args.execution_id), role, is_expected=expects_cleanup)
         if execution.has_unchecked_input and execution.rollback is None:
             work.edit(execution).has_unchecked_input = False
         if execution.lost_leases and entry.process is None and role not in (Role.CAUGHT_UP, Role.ENDING):
@@ -177,6 +180,19 @@ def _record(  # noqa: C901 - every step passes here, so each condition spares it
             requested_kind=role or kind,
         )
     return StepRecorded(entry=journal_entry(entry), must_stop=must_stop, era=era)
+
+
+def _update_cleanup(work: Work, execution: Execution, role: str, *, is_expected: bool) -> None:
+    """Note what a new entry shows: that a cancellation needs a re-run, or that a rollback has cleaned up."""
+    has_opened = execution.is_opening and role in (Role.STEP, Role.SLEEP, Role.TRY)
+    if has_opened or (is_expected and not execution.expects_cleanup):
+        execution = work.edit(execution)
+        execution.expect_cleanup(is_expected=is_expected)
+    rollback = execution.rollback
+    if rollback is None or rollback.has_cleaned_up or execution.compensations or is_stopping(execution):
+        return
+    if role in CLEANUP_ROLES:
+        work.edit(execution).rollback = replace(rollback, has_cleaned_up=True)
 
 
 def _update_failing(work: Work, args: RecordStepArgs | RecordSleepArgs, entry: JournalRecord) -> None:

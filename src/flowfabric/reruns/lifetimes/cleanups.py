@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from flowfabric.reruns.awaits import GENERATOR_STEPS
 from flowfabric.reruns.branches import CoroutineWrapper
+from flowfabric.reruns.lifetimes.blocks import EXIT_METHODS, frames_of_task, frames_of_thread, is_in_block
 
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Iterator
     from types import CodeType, FrameType
+
+    from flowfabric.reruns.branches import BranchingRun
 
 DottedName = tuple[str, ...]
 
@@ -85,6 +88,36 @@ def has_cleanup(task: asyncio.Task[Any]) -> bool:
         pending += [] if is_trusted else _generators_in(suspended)
         pending += [] if awaited is None else [awaited]
     return False
+
+
+def may_clean_up(run: BranchingRun) -> bool:
+    """Return whether interrupting a handler whose tasks and threads are blocked may run any of its code."""
+    return any(map(has_cleanup, _tasks_of(run))) or any(
+        _intercepts_interrupts(frame)
+        for frame in _thread_frames(run)
+        if frame.f_globals.get("__name__") not in ("threading", "queue")
+    )
+
+
+def is_cleaning_up(run: BranchingRun) -> bool:
+    """Return whether such a handler is blocked in a ``finally`` block or the exit of a context manager."""
+    # The exit of a task group only waits for its tasks, so an exit counts if it has made the call itself.
+    return is_in_block(_thread_frames(run)) or any(
+        is_in_block([frame])
+        for task in _tasks_of(run)
+        for frame in frames_of_task(task)
+        if run.waiting[task] or frame.f_code.co_name not in EXIT_METHODS
+    )
+
+
+def _tasks_of(run: BranchingRun) -> list[asyncio.Task[Any]]:
+    return [run.task, *run.own_branches()] if run.caller is run.task else list(run.own_branches())
+
+
+def _thread_frames(run: BranchingRun) -> Iterator[FrameType]:
+    for caller in {run.caller, *(branch.caller for branch in run.threads)}:
+        if isinstance(caller, int):
+            yield from frames_of_thread(caller)
 
 
 def _generators_in(holder: object, depth: int = 0) -> Iterator[object]:

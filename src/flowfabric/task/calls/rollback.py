@@ -4,6 +4,7 @@ Functions cannot be stored, so the journal records only that a compensation was 
 recover the functions, a rollback re-runs the handler. Recorded calls return their results from the journal,
 the calls that have ended the last attempt fail again, and each branch blocks at its first new call. Once all
 branches are blocked, the handler is cancelled and the compensations run as steps, in reverse order.
+After a cancellation or an expiry, its clean-up blocks run before them; see ``calls.cleanup``.
 Under changed code, a branch passes over a new note or usage report while a call is unreached that was
 recorded after the entry that led to the note. If the last such call is not reached even so, nothing shows
 that the run ever got past the note, and the unstored compensations found since are dropped.
@@ -49,8 +50,10 @@ from flowfabric.reruns.branches import active_branch, begin_member
 from flowfabric.reruns.calls import engine_code
 from flowfabric.reruns.sync.threads import run_branch_in_thread
 from flowfabric.reruns.variables import WithVariables
+from flowfabric.task.calls.cleanup import clean_up
 from flowfabric.task.calls.registrations import CHANGED, store_registrations
 from flowfabric.task.calls.steps import run_step
+from flowfabric.task.journal.cleanup import RollbackCleanup
 from flowfabric.task.journal.entries import attachment_key
 from flowfabric.task.matching.earlier_attempts import attempts_that_registered
 from flowfabric.task.stored_errors.exceptions import summary
@@ -172,7 +175,7 @@ async def _run_compensations(
         assert owner.journal.compensations.undoing is not None
         owner.ending = runtime.ending
         owner.root.cancel_scopes += (owner.journal.compensations.undoing,)
-    failed: list[tuple[str, Exception]] = []
+    failed = list(compensations.cleanup_failures)
     for journal_key, compensation in sorted(compensations.found.items(), key=lambda item: -item[1].number):
         name = compensation.name
         if journal_key in compensations.inherited or await _is_left_to_others(runtime, journal_key):
@@ -300,6 +303,8 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
     has_returned = runtime.claim.has_fixed_result and runtime.earlier_attempt is None
     journal.repeats_failures, gate.timers.fires_timeouts = not has_returned, False
     compensations.pass_added = lambda: not is_same_code() and _pass_added_calls(runtime, must_return=False)
+    if runtime.claim.runs_cleanup and runtime.earlier_attempt is None:
+        journal.cleanup = RollbackCleanup(compensations, runtime.run)
     running = begin_member(journal.root, replay, "", run_handler(), is_concurrent=False)
     with engine_code():
         try:
@@ -308,6 +313,8 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
                 # A function may use variables that the handler has set just before it returned.
                 is_opening = not (compensations.registered or compensations.is_past_opening)
                 has_all = running.done() if has_returned or is_opening else not compensations.has_unreached
+                if journal.cleanup is not None and runtime.matcher.last_unreached(None):
+                    has_all = False  # The blocks around the last recorded call are yet to be entered.
                 goes_on = await _is_at_work(runtime, at_locks=not has_all)
                 if compensations.passable and not is_same_code():
                     goes_on |= await _is_at_work(runtime, at_locks=False) or _pass_added_calls(
@@ -317,6 +324,8 @@ async def _replay(runtime: Runtime, handler: Callable[[], Any]) -> str:
                     break
                 if has_all and not gate.is_busy:
                     until = min(until, time.monotonic() + GRACE_S)
+            if journal.cleanup is not None:
+                await clean_up(runtime, running)
         finally:
             compensations.pass_added = None
             gate.close()

@@ -122,8 +122,7 @@ async def run_step(
         fields: further fields of ``RecordStepArgs``.
     """
     journal, is_compensation = runtime.journal, role is Role.UNDO
-    if invoke is None and options.in_thread:
-        invoke = run_branch_in_thread
+    invoke = run_branch_in_thread if invoke is None and options.in_thread else invoke
     returns = Any if is_compensation else return_type(function)
     values = fingerprinted_values(function, runtime.outside_ids)
     fingerprint = step_digest(journal_key[0], values)
@@ -152,6 +151,8 @@ async def run_step(
         await call.raise_stored_failure(function.func)
 
         # Run
+        if journal.leased.lease.stop_reason and await journal.stopped_cleanup.is_last_chance(call.branch):
+            return await Tries(runtime, call, journal_key, options, invoke).without_record(function)
         await runtime.begin()
         runtime.matcher.before_running(journal_key, fingerprint)
         await journal.leased.confirm()
@@ -179,6 +180,7 @@ async def run_step(
                 basis=fingerprint and basis,
                 is_optional=call.is_optional,
                 given_up=(waits_label(journal_key),) if tries.has_made_calls else (),
+                expects_cleanup=runtime.has_cleanup_steps,
                 **fields,
             )
             entry = await (recording if register is None else uninterrupted(recording))

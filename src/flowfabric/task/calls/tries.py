@@ -189,6 +189,15 @@ class Tries:
                 await (uninterrupted(cleaning) if has_undo else cleaning)
             return value
 
+    async def without_record(self, function: functools.partial[Any]) -> Any:
+        """Try a clean-up step once, although its run has ended; see ``stopped_cleanup``."""
+        self._try.is_unrecorded = True
+        try:
+            return await self._try_once(function, Gate(self._journal.run, self._call.task))
+        except Exception:
+            log.exception("%s has failed after the run was cancelled or had expired", self.describe())
+            raise
+
     async def _until_next_try(self, next_at: int) -> None:
         if (latest := self._latest) and latest.failed_try and not latest.failed_try.is_last:
             self._journal.retried[self._journal_key] = latest.name, latest.ordinal

@@ -64,6 +64,7 @@ class Compensations:
         passing_to: the last entry that was unreached when the first of those futures was woken for an entry.
         unstored_before_passing: a copy of ``unstored`` from that time.
         undoing: the cancel scope in which a rollback runs the compensations. None outside a rollback.
+        cleanup_failures: the names and errors of the calls that have failed in the handler's clean-up blocks.
     """
 
     before_new_call: Callable[[], Awaitable[None]] | None = None
@@ -72,6 +73,7 @@ class Compensations:
     passing_to: JournalEntry | None = None
     unstored_before_passing: dict[JournalKey, Compensation]
     is_caught_up = is_past_opening = False
+    cleanup_failures: Sequence[tuple[str, Exception]] = ()
 
     def __init__(self, journal: Sequence[JournalEntry], claim: ClaimedWork) -> None:
         is_rollback = claim.rollback is not None

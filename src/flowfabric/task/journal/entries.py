@@ -208,6 +208,8 @@ class Entries:
                 recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
         else:
             recorded = await self.leased.execute(command, is_finished_work=is_finished_work)
+        if command.expects_cleanup:
+            self.leased.lease.has_compensations = True
         if recorded.must_stop:
             self.leased.lease.note_stop(Stop.ROLLBACK)
         return self._note(recorded.entry)

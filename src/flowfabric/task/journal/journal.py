@@ -31,10 +31,11 @@ from flowfabric.reruns.awaits import Join
 from flowfabric.reruns.branches import UNORDERED, Branch, Member, Try, active_branch, journal_name, recording
 from flowfabric.reruns.calls import Call, current_call, engine_code, next_tick
 from flowfabric.reruns.interrupts import Interrupt
+from flowfabric.reruns.lifetimes.blocks import is_unwinding
 from flowfabric.reruns.lifetimes.unwinding import note_interrupt
 from flowfabric.reruns.ordering.gate import Gate
 from flowfabric.task.journal.checks import BackgroundWait, Ending, KeyRequest, Repetition
-from flowfabric.task.journal.cleanup_warnings import MAY_BE_SKIPPED, warn_of_cleanup
+from flowfabric.task.journal.cleanup import RollbackCleanup
 from flowfabric.task.journal.compensations import Compensations, park
 from flowfabric.task.journal.endings import store_ending
 from flowfabric.task.journal.entries import Entries, attachment_key, label_of
@@ -45,6 +46,7 @@ from flowfabric.task.journal.reserved_blocks import reservations_around
 from flowfabric.task.journal.shielded_steps import OpenStep, ShieldedSteps
 from flowfabric.task.journal.signals import WAIT_ORDINAL_STRIDE
 from flowfabric.task.journal.slips import Slip, require_no_slip
+from flowfabric.task.journal.stopped_cleanup import StoppedCleanup
 from flowfabric.task.leases.lease import Phase, Stop
 from flowfabric.task.stored_errors.exceptions import StepFailure, error_of, failure_of
 
@@ -80,6 +82,7 @@ class Journal(Entries):
         returned_failures: the failures that integrations have passed on, if there are any.
         shielded: the shielded steps, if this run has reached one or an earlier run may have left one.
         background: the wait for other tasks' steps, while a handler that has returned is in it.
+        cleanup: the handler's clean-up blocks, while the re-run of a rollback may run them.
         version: the handler's version, if it has one.
         is_strict: whether a broken contract holds the run back.
         holds_slips: whether the checks that a run of an earlier edition is spared do so; see ``slips``.
@@ -95,6 +98,7 @@ class Journal(Entries):
     returned_failures: ReturnedFailures | None = None
     shielded: ShieldedSteps | None = None
     background: BackgroundWait | None = None
+    cleanup: RollbackCleanup | None = None
 
     def __init__(
         self,
@@ -147,6 +151,11 @@ class Journal(Entries):
     def is_other_version(self) -> bool:
         """Whether the handler's version differs from the one that began the journal."""
         return (self.version or 1) != self.leased.lease.claim.version
+
+    @cached_property
+    def stopped_cleanup(self) -> StoppedCleanup:
+        """The calls of the handler's clean-up blocks, once a wait or a stop unwinds it."""
+        return StoppedCleanup(self.leased, self.handler)
 
     def may_diverge(self) -> bool:
         """Return whether unchanged code may take a different path than in earlier runs."""
@@ -258,11 +267,8 @@ class Journal(Entries):
         """Take note of the exception that the caller of a call is handling, such as a cancellation."""
         if self.returned_failures is not None:
             self.returned_failures.note_call(handled)
-        lease, is_unwinding = self.leased.lease, handled is not None and not isinstance(handled, Exception)
-        is_own = is_unwinding and self.branch().framework is None  # Users cannot move a framework's call.
-        is_stopped = lease.is_refused and not (survives_stop or self.branch().is_in_step)
-        if is_own and (lease.phase is Phase.SUSPENDED or is_stopped) and not lease.is_rehearsal:
-            warn_of_cleanup(MAY_BE_SKIPPED, self.handler, name)
+        if is_unwinding(handled):
+            self.stopped_cleanup.note_call(name, self.branch(), survives_stop=survives_stop)
 
     def first_key(self, path: str, name: str) -> JournalKey:
         """Return the key for the first use of a name in the branch with this path, without allocating it."""
@@ -338,20 +344,13 @@ class Journal(Entries):
         call = current_call.get()
         assert isinstance(call, JournalCall)
         branch, log = call.branch, call.log
+        if self.leased.lease.stop_reason is not None:
+            await self.stopped_cleanup.require_own(call, branch)
         self.require_unstopped(branch)
         if log is not None:
             await log.gate.begin(call.gated, is_wait=is_wait)
-        replay = self.compensations.replaying()
-        if replay or (
-            branch.cancel_scopes
-            and any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
-        ):
-            call.stop_looking()
-            # Block until this branch is cancelled by the rollback, or by the race or other group that it
-            # belongs to.
-            await (park(replay, Join()) if replay else Join())
-        if self.leased.lease.is_rehearsal:
-            self.leased.lease.require_call()
+        if branch.cancel_scopes or self.compensations.replay or self.leased.lease.is_rehearsal:
+            await self._block_if_repeating(call)
         if self.run.dropped or self.slip:
             require_no_slip(self)
         if log is not None and (self.checks.is_rerun or self._broken_hooks):
@@ -375,6 +374,23 @@ class Journal(Entries):
         self.leased.lease.require_call()
         if self.shielded is not None and not call.is_optional:
             self.shielded.go_on(branch, call.follows)
+
+    async def _block_if_repeating(self, call: JournalCall) -> None:
+        """Stop a new call of code that may only repeat recorded calls."""
+        branch = call.branch
+        if self.cleanup is not None:
+            await self.cleanup.until_admitted(call)
+        replay = self.compensations.replaying()
+        if replay or (
+            branch.cancel_scopes
+            and any(isinstance(scope, Member) and scope.has_lost for scope in branch.cancel_scopes)
+        ):
+            call.stop_looking()
+            # Block until this branch is cancelled by the rollback, or by the race or other group that it
+            # belongs to.
+            await (park(replay, Join()) if replay else Join())
+        if self.leased.lease.is_rehearsal:
+            self.leased.lease.require_call()
 
     @staticmethod
     async def _register_first(call: JournalCall, register: Callable[[], Awaitable[None]]) -> None:
@@ -425,6 +441,8 @@ class Journal(Entries):
         is_checked = is_checked and (not self._used_once or bool(gate.order.optional))
         if self.claim.rollback is not None and self.compensations.inherited:
             is_checked = False  # The rollback reports the compensations that a corrected input has changed.
+        if self.cleanup is not None:
+            is_checked = False  # A cancellation skips the rest of the handler, whatever it has recorded.
         is_caught_up = call.is_added or not gate.has_history_ready
         if new is not None and self.checks.is_rerun and is_checked and is_caught_up:
             await self.checks.verify(*new, call.branch, is_wait=is_wait)
@@ -627,6 +645,8 @@ class JournalCall(Call):
         assert gate is not None
         if journal.leased.lease.is_rehearsal:
             journal.leased.lease.require_write()  # After its end, a cleanup is at another call's position.
+        if journal.cleanup is not None:
+            await journal.cleanup.enter(self)
         self._outer = outer.gated if isinstance(outer, JournalCall) and outer.log else None
         self._token = current_call.set(self)
         if journal.leased.lease.observer is not None:
@@ -672,9 +692,8 @@ class JournalCall(Call):
             if log is not None and is_gated:
                 await (self._deliver_in_group(log) if self.precedes_registration else log.gate.deliver(self))
         finally:
-            if isinstance(self.error, asyncio.CancelledError) and not self.is_cancel_requested:
-                self.branch.note_cancelled_call()
-                journal.compensations.note_cancelled_call(self.branch)
+            if self.error is not None or journal.cleanup is not None:
+                self._tell_scopes()
             self.on_cancel = None  # The callback refers to this call, which would form a reference cycle.
             if self.is_journalled:
                 journal.run.leave_step(self.task)
@@ -695,6 +714,15 @@ class JournalCall(Call):
             self._report_failure()
         if log is not None and is_gated and self.is_journalled and error is None:
             log.returned += 1
+
+    def _tell_scopes(self) -> None:
+        """Tell the scopes around an ending call if a stop has cancelled it, or if it was clean-up."""
+        journal = self._journal
+        if isinstance(self.error, asyncio.CancelledError) and not self.is_cancel_requested:
+            self.branch.note_cancelled_call()
+            journal.compensations.note_cancelled_call(self.branch)
+        if journal.cleanup is not None:
+            journal.cleanup.leave(self, self._journal_key)
 
     def stop_looking(self) -> None:
         """Let the gate deliver other events, because this call is about to block."""

@@ -6,6 +6,7 @@
   branch's signal or timer.
 - A branch that is busy outside steps can be restarted, so it delays the suspension only for a limited time.
   The limit is increased each time that such a branch has to be interrupted.
+- A handler that waits inside ``try`` or ``with`` unwinds before the release; see ``leases.late_release``.
 - A short sleep of a handler with ``stay`` delays the suspension too; see ``leases.stay``.
 """
 
@@ -46,8 +47,10 @@ from flowfabric.reruns.branches import Branch, Member, Try, current_cancel_scope
 from flowfabric.reruns.calls import ENGINE, SLEEP, Timer, current_call
 from flowfabric.reruns.interrupts import ExecutionSuspendedInterrupt, Interrupt
 from flowfabric.reruns.lifetimes.background import busy_branch_names, has_background_calls
+from flowfabric.reruns.lifetimes.cleanups import is_cleaning_up, may_clean_up
 from flowfabric.task.journal.journal import JournalCall, waits_label
 from flowfabric.task.journal.wait_warnings import warn_of_hidden_failures, warn_of_kept_slot
+from flowfabric.task.leases.late_release import LateRelease
 from flowfabric.task.leases.lease import LEASE_HOLDER, Phase
 from flowfabric.util.user_warnings import warn
 from flowfabric.util.warning_codes import Code
@@ -344,22 +347,61 @@ class Waits:
             if interrupted := busy_branch_names(self._run):
                 instants.append(await self._come_back(interrupted, await self._journal.now()))
             alone = next((wait for wait in waits if wait.command is not None), None)
+            # None says that only the unwinding can tell.
+            expects_cleanup = self._expects_cleanup(can_unwind=alone is None)
             if alone is not None and alone.command is not None:
-                outcome: Any = await self._leased.execute(alone.command)
+                command = replace(alone.command, expects_cleanup=True) if expects_cleanup else alone.command
+                outcome: Any = await self._leased.execute(command)
                 if isinstance(outcome, SuspendAlreadySatisfied):
                     return self._end([(alone, outcome)])
             elif store_waits := _store_waits(waits):
-                if ended := await self._ask(store_waits, wake_at=min(instants, default=None)):
+                if expects_cleanup is None and (
+                    ended := await self._ask(store_waits, keep_lease=True, expects_cleanup=True)
+                ):
+                    return self._end(ended)
+                wake_at = min(instants, default=None)
+                if ended := await self._ask(store_waits, wake_at=wake_at, expects_cleanup=expects_cleanup):
                     return self._end(ended)
             else:
-                await self._delay(waits, min(instants))
+                if expects_cleanup is None:
+                    await self._leased.execute(replace(self._leased.lease.renewal(), expects_cleanup=True))
+                await self._delay(waits, min(instants), expects_cleanup=expects_cleanup)
             endless = [one.call.branch for one in waits if one.signals and one.signals.timeout_at is None]
             if any(branch.cancel_scopes for branch in endless) and not self._timers():
                 warn_of_hidden_failures(self._journal.claim.execution_id, endless)
-            resident = self._leased.resident
+            resident = None if expects_cleanup is None else self._leased.resident
             self._is_kept = resident is not None and resident.keep(self._confirmed)
             self._leased.lease.suspend()
             raise ExecutionSuspendedInterrupt
+
+    def _expects_cleanup(self, *, can_unwind: bool) -> bool | None:
+        """Return whether a cancellation would find clean-up steps, or None if unwinding has to show it.
+
+        Until the handler has unwound, the store is told to expect some, since a cancellation may come first.
+        """
+        journal, lease = self._journal, self._leased.lease
+        if (
+            journal.claim.has_earlier_rules
+            or journal.claim.rollback is not None
+            or lease.is_rehearsal
+            or lease.observer
+        ):
+            return False
+        if is_cleaning_up(self._run):
+            return True
+        if not may_clean_up(self._run):
+            return False
+        stays = self._leased.resident is not None and journal.handler is not None and journal.handler.resident
+        return None if can_unwind and not stays else True
+
+    async def _send_release(
+        self, command: DelayExecutionArgs | SuspendBranchesArgs, *, expects_cleanup: bool | None
+    ) -> Any:
+        """Send a command that releases the lease, or put it off; see ``_expects_cleanup``."""
+        if expects_cleanup is None:
+            self._leased.lease.release = LateRelease(self._leased, command)
+            return None
+        return await self._leased.execute(replace(command, expects_cleanup=expects_cleanup))
 
     async def _record_sleeps(self, waits: list[Wait]) -> bool:
         """Record the sleeps that no release of the lease will record, and return whether there were any."""
@@ -369,7 +411,7 @@ class Waits:
             wait.sleep_key = None
         return bool(sleeps)
 
-    async def _delay(self, waits: list[Wait], until: int) -> None:
+    async def _delay(self, waits: list[Wait], until: int, *, expects_cleanup: bool | None) -> None:
         """Release the lease until a time. A new sleep that ends then is recorded in the same commit."""
         journal, first, sleep = self._journal, waits[0], None
         if first.sleep_key is not None and first.wake_at == until:
@@ -377,12 +419,11 @@ class Waits:
             sleep = NewSleep(name=name, ordinal=ordinal, full_name=journal.full_name(first.sleep_key))
         else:
             await self._record_sleeps(waits)
-        delayed = await self._leased.execute(
-            DelayExecutionArgs(
-                **journal.work, **self._release_fields(), delay_until=until, source=LEASE_HOLDER, sleep=sleep
-            )
+        delay = DelayExecutionArgs(
+            **journal.work, **self._release_fields(), delay_until=until, source=LEASE_HOLDER, sleep=sleep
         )
-        if delayed.entry is not None:
+        delayed = await self._send_release(delay, expects_cleanup=expects_cleanup)
+        if delayed is not None and delayed.entry is not None:
             journal.keep(delayed.entry)
             first.sleep_key, self._confirmed = None, self._confirmed + 1
 
@@ -462,7 +503,12 @@ class Waits:
         return 0.0 if ended else min([POLL_S, patience_s, *pauses_s])
 
     async def _ask(
-        self, waits: list[Wait], *, wake_at: int | None = None, keep_lease: bool = False
+        self,
+        waits: list[Wait],
+        *,
+        wake_at: int | None = None,
+        keep_lease: bool = False,
+        expects_cleanup: bool | None = False,
     ) -> list[tuple[Wait, JournalEntry | None]]:
         """Ask the store which waits are over.
 
@@ -495,7 +541,7 @@ class Waits:
             # A single wait needs no journal entry for its deadline, which is stored in the suspension.
             if not command.is_single_wait:
                 await self._record_deadlines([*waits, *queued])
-            outcome = await self._leased.execute(command)
+            outcome = await self._send_release(command, expects_cleanup=expects_cleanup)
             if not isinstance(outcome, BranchesAnswered):
                 return []
             by_key = {(wait.signals.name, wait.signals.ordinal): wait for wait in waits if wait.signals}
@@ -518,7 +564,7 @@ class Waits:
             # wait's signal turns out to be unusable.
             wait.queued = None
         return await self._ask(due, keep_lease=True) or await self._ask(
-            waits, wake_at=wake_at, keep_lease=keep_lease
+            waits, wake_at=wake_at, keep_lease=keep_lease, expects_cleanup=expects_cleanup
         )
 
     async def _record_deadlines(self, waits: list[Wait]) -> None:

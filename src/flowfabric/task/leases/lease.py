@@ -10,7 +10,8 @@ The state is a ``Phase`` and a ``Stop`` reason, and only the methods of ``Lease`
 | ``HANDING_OVER`` | no | only finished work | that any worker may continue |
 | ``HELD_BACK`` | no | no | the reason |
 | ``LOST`` | no | no | nothing, or after lost writes that any worker may continue |
-| ``SUSPENDED``, ``ENDED`` | no | no | nothing |
+| ``SUSPENDED`` | no | no | nothing, or the release that has waited for the handler to unwind |
+| ``ENDED`` | no | no | nothing |
 
 ``require_call`` answers the first question, and ``require_write`` the second. An admitted call may still
 wait: for the gate, for a budget, for the worker's slot, or for the cancellation of a branch that may only
@@ -65,6 +66,8 @@ LEASE_HOLDER: Final = "lease_holder"
 
 UNWIND_S: Final = 1.0
 """How long a suspended handler may go on unwinding after a renewal of its released lease was refused."""
+SWALLOWED_MAX: Final = 100
+"""How many calls of a stopped handler are cancelled. Later ones get an interrupt, which ends a loop."""
 
 log = logging.getLogger("flowfabric.worker")
 
@@ -93,7 +96,8 @@ class Phase(Enum):
 class Stop(StrEnum):
     """The reason why a handler is stopped early. A reason replaces those that are listed before it.
 
-    After a time limit or a cancellation the attempt really ends, so a ``finally`` block may still run a step.
+    After a time limit or a cancellation the attempt really ends, so the lease admits the step of a
+    ``finally`` block. ``journal.stopped_cleanup`` refuses it if a rollback will run it.
     """
 
     HAND_OVER = "hand_over"
@@ -143,6 +147,13 @@ class LeftSteps(Protocol):
         """Warn of them, if there are any."""
 
 
+class PendingRelease(Protocol):
+    """The release of a lease for a wait, which is put off until the handler has unwound."""
+
+    async def finish(self) -> None:
+        """Send it, unless that has been done."""
+
+
 class Lease:
     """A lease that this worker has claimed, and the state of the handler that runs under it.
 
@@ -188,6 +199,8 @@ class Lease:
         has_registered: whether that handler has a compensation, so that a rollback re-runs it.
         observer: the debugger that follows the handler, if any.
         stay: the short sleeps, or None if every sleep releases the lease.
+        release: the release for a wait that is put off until the handler has unwound, if any.
+        has_cleanup_calls: whether the handler has made a call while it unwound for a wait or a hand-over.
     """
 
     phase = Phase.HELD
@@ -205,7 +218,9 @@ class Lease:
     logs: LogBuffer | None = None
     shields: Shields | None = None
     left_steps: LeftSteps | None = None
-    has_registered = False
+    has_registered = has_cleanup_calls = False
+    release: PendingRelease | None = None
+    _cancelled_calls = 0
     observer: Observer | None = None
     stay: Stay | None = None
     _reported_steps: tuple[Try, ...] = ()
@@ -234,7 +249,8 @@ class Lease:
             if not (is_finishing and self.shields and self.shields.outlast_handler):
                 raise self._refusal()
         if self.stop_reason is Stop.ROLLBACK:
-            raise asyncio.CancelledError
+            self._cancelled_calls += 1
+            raise asyncio.CancelledError if self._cancelled_calls <= SWALLOWED_MAX else self._refusal()
 
     def require_write(self, *, is_finished_work: bool = False) -> None:
         """Raise ``LeaseLostInterrupt`` unless a running call may send a command under the lease.
@@ -351,6 +367,7 @@ class Lease:
             self.shields.deferred_stop = partial(self.note_stop, reason)
             return
         self.stop_reason, self.interrupted_at = reason, self.interrupted_at or next_tick()
+        self.has_compensations |= reason is Stop.ROLLBACK
         self.was_cancelled |= reason in (Stop.CANCELLED, Stop.ROLLBACK)
         self.has_run_ended |= reason in (Stop.EXECUTION_DEADLINE, Stop.ROLLBACK)
         if reason is Stop.LOST:
@@ -389,6 +406,7 @@ class Lease:
         self.has_lost_writes |= "has_lost_writes" in details
         has_outcome = details.get("terminal_outcome") in (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
         self.has_run_ended |= has_outcome or "awaits_rollback" in details
+        self.has_compensations |= "awaits_rollback" in details
 
     def _stop_unwinding(self, reason: Stop) -> None:
         if self.task is not None:

@@ -158,6 +158,7 @@ class LatestAttempt:
         page, leftovers = self.recording.journal, LeftoverLog()
         if not (self.has_raised or self.was_stopped):
             return page
+        page = replace(page, entries=tuple(one for one in page.entries if not self._is_from_rollback(one)))
         ends, keys = set(), {(one.name, one.ordinal) for one in page.entries}
         for entry in sorted(
             (one for one in page.entries if one.role == Role.LEFTOVERS), key=lambda one: one.ordinal
@@ -182,6 +183,16 @@ class LatestAttempt:
             return role in _RETRY_MARKERS and self.has_written(entry)
 
         return replace(page, entries=tuple(one for one in page.entries if not is_for_retry(one)))
+
+    def _is_from_rollback(self, entry: JournalEntry) -> bool:
+        """Return whether a call was made after the attempt's end, as those of its clean-up blocks are."""
+        rollback = self.recording.run.rollback
+        if rollback is None or not self.was_stopped or entry.compensation is not None:
+            return False
+        if entry.sequence is None or not rollback.lease_epoch:
+            return entry.recorded_at > rollback.requested_at
+        # An entry that has ended a wait between two leases has the next epoch, and the number 0.
+        return entry.sequence > (rollback.lease_epoch + 1, 0)
 
     def has_failed_in(self, name: str, ordinal: int) -> bool:
         """Return whether the attempt's exception may have come from this call, or from one inside it."""

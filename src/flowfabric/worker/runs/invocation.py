@@ -249,7 +249,7 @@ class Invocation:
         except BaseException as error:
             if observer is not None:
                 await observer.end(None, error)
-            self._warn_of_skipped_clause(run, error)
+            self._note_skipped_clause(run, error)
             try:
                 check_error(runtime, error)
                 await self._end_steps(runtime, error)
@@ -333,11 +333,13 @@ class Invocation:
             arguments = await self._bind(task, arguments, named, is_new=False)
             yield runtime_of(task), handler.bound(arguments, named)
 
-    def _warn_of_skipped_clause(self, run: BranchingRun, error: BaseException) -> None:
+    def _note_skipped_clause(self, run: BranchingRun, error: BaseException) -> None:
         lease = self.leased.lease
         if lease.is_rehearsal or lease.claim.rollback or not isinstance(error, ExecutionSuspendedInterrupt):
             return
         if place := skipped_clause(error, run.package):
+            lease.has_cleanup_calls = True
+        if place and lease.claim.has_earlier_rules:
             warn_of_cleanup(SKIPS_CLAUSE, self.handler, place, remedy="on_rollback")
 
     async def _end_journal(self, runtime: Runtime, value: Any) -> None:

@@ -85,7 +85,7 @@ class Expired(NamedTuple):
 
 
 class Released(NamedTuple):
-    """The execution is suspended, or is no longer this worker's. There is nothing to report."""
+    """The execution is suspended, or is no longer this worker's. At most a late release is left to report."""
 
 
 Outcome: TypeAlias = CompleteExecutionArgs | Failed | HeldBack | HandedOver | Expired | Released
@@ -144,12 +144,16 @@ async def report(leased: LeasedEngine, outcome: Outcome, release: str) -> None:
 
     If the store keeps failing on this outcome alone, the execution is held back instead.
     """
-    if isinstance(outcome, Released):
-        return
     lease = leased.lease
+    if isinstance(outcome, Released) and lease.release is None:
+        return
     execution_id = lease.claim.execution_id
     try:
         try:
+            if isinstance(outcome, Released):
+                assert lease.release is not None
+                await lease.release.finish()
+                return
             if lease.threads and lease.claim.lock:
                 lease.is_outlived = True
                 await leased.report(lease.stop_report(has_stopped=False))
@@ -237,7 +241,10 @@ async def _command(
         case Expired(reason):
             return ExpireExecutionArgs(execution_id=claim.execution_id, expire_reason=reason)
         case HandedOver(until):
-            return DelayExecutionArgs(**fields, delay_until=until, source=LEASE_HOLDER)
+            expects = leased.lease.has_cleanup_calls or None
+            return DelayExecutionArgs(
+                **fields, delay_until=until, source=LEASE_HOLDER, expects_cleanup=expects
+            )
         case HeldBack(text, has_begun, if_waived):
             log.warning("%s is held back and will be tried again later: %s", claim.execution_id, text)
             return HoldBackExecutionArgs(

@@ -140,6 +140,8 @@ def fail_execution(work: Work, args: FailExecutionArgs) -> FailExecutionResult:
         outcome = schedule_retry(
             work, execution, policy, args.failure_reason, args.failure_category, delay_ms=args.retry_after_ms
         )
+        if execution.expects_cleanup:
+            execution.expect_cleanup(is_expected=False)  # The failure has run the blocks.
         if next_policy is not None:
             adopt_policy(execution, next_policy)
     else:

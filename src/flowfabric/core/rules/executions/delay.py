@@ -96,6 +96,8 @@ def delay_execution(work: Work, args: DelayExecutionArgs) -> DelayExecutionResul
         note_progress(work, execution)
     note_wait(work, execution, args.retried_tries)
     yield_lease(work, execution, WORKER_DELAY, delay_blocker(work, until, BlockingReason.WAITING_FOR_DELAY))
+    if args.expects_cleanup is not None:
+        execution.expect_cleanup(is_expected=args.expects_cleanup)
     if args.is_cached and has_entries(work, execution, args.cached_entries):
         execution.cached_by = lease.worker_instance_id
     outcome = ExecutionDelayed(

@@ -57,6 +57,7 @@ from flowfabric.core.rules.rollback.compensations import (
     fail_without_retry,
     rollback_cause,
     rollback_info,
+    runs_cleanup,
 )
 from flowfabric.core.rules.schedules.claims import drop_if_missed
 from flowfabric.core.rules.shared.fencing import is_stopping
@@ -515,7 +516,8 @@ def claimed_work(work: Work, execution: Execution, payload: Payload, *, resumed:
         attempt_timeout_at=attempt.timeout_at,
         notes=notes_of(work, execution),
         generation=execution.journal_generation,
-        has_compensations=execution.compensations > 0,
+        has_compensations=execution.compensations > 0 or execution.expects_cleanup,
+        runs_cleanup=execution.rollback is not None and runs_cleanup(execution),
         rollback=None if is_stopping(execution) else rollback_info(execution),
         rollback_cause=execution.rollback and rollback_cause(execution, execution.rollback),
         replay_count=execution.replay_count,

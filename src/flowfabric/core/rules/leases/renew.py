@@ -71,6 +71,8 @@ def renew_lease(work: Work, args: RenewLeaseArgs) -> RenewLeaseResult:
         execution.lease = lease = replace(lease, shielded_steps=unrecorded_steps(work, execution, args))
     if execution.lost_steps:
         forget_lost_steps(execution, lease.shielded_steps)
+    if args.expects_cleanup:
+        execution.expect_cleanup(is_expected=True)
     attempt = execution.attempt
     if args.waited_ms > lease.waited_ms and attempt is not None and attempt.timeout_at is not None:
         timeout_at = min(attempt.timeout_at + args.waited_ms - lease.waited_ms, SAFE_INTEGER_MAX)

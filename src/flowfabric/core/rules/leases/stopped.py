@@ -20,6 +20,7 @@ from flowfabric.core.registry import execution_subject, no_subject, rule
 from flowfabric.core.rules.shared.locks import report_lock_stop
 from flowfabric.core.rules.shared.scheduled_runs import is_running, set_stopping
 from flowfabric.core.rules.shared.transitions import wake_schedule
+from flowfabric.core.state import is_terminal
 
 if TYPE_CHECKING:
     from flowfabric.core.records import Key
@@ -47,6 +48,8 @@ def report_stop(work: Work, args: ReportStopArgs) -> ReportStopResult:
         raise errors.ExecutionNotFound(execution_id=args.execution_id)
     report_lock_stop(work, execution, args.fence.lease_id, has_stopped=args.has_stopped)
     _report_to_schedule(work, execution, args)
+    if args.cleans_up and is_terminal(execution) and execution.lease_epoch == args.fence.lease_epoch:
+        work.edit(execution).is_undone_elsewhere = True
     release = work.read(PendingRelease, _release_identity(args))
     held_for = None if release is None else release.held_for
     if release is None or held_for is None or held_for.lease_id != args.fence.lease_id:

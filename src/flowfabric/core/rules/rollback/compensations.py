@@ -8,6 +8,7 @@ Invariants:
   the handler or the lease expires; until then it may only record steps that have finished.
 - A lease under which a shielded step has started counts like a compensation, which may follow that step.
 - So does the start of a round, if the previous round began with a compensation.
+- So do the clean-up steps that a worker has announced, if the execution is cancelled or expires.
 - Descendants roll back first. Until they have, the execution is blocked, even if it has no compensations.
 - A rollback has no deadline, and neither a budget nor a cancelled flow prevents it from being claimed.
 """
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from flowfabric.contracts.journal import EDITION
 from flowfabric.contracts.limits import TEXT_CHARS_MAX
 from flowfabric.contracts.rollback import (
     BeginRollbackArgs,
@@ -61,6 +63,8 @@ ROLLBACK: Final = "rollback"
 """The reason stored when a rollback releases a lease, closes a waitpoint or interrupts an attempt."""
 ROLLBACK_FAILED: Final = "rollback_failed"
 """The failure category of an execution whose rollback failed."""
+STOPPED: Final = (TerminalOutcome.CANCELLED, TerminalOutcome.EXPIRED)
+"""The outcomes that stop a handler from outside, so that its clean-up blocks have yet to run."""
 CHILDREN_FIRST: Final = Blocker(
     kind=BlockerKind.CHILDREN,
     reason=BlockingReason.WAITING_FOR_CHILDREN,
@@ -96,7 +100,8 @@ def roll_back_first(
             execution.rollback = replace(rollback, restart=restart)
         return True
     is_shielded = not by_holder and execution.lease is not None and execution.lease.is_shielded
-    needs_rerun = is_shielded or (execution.expects_compensation and not by_holder)
+    is_expected = execution.is_opening or (execution.expects_compensation and outcome in STOPPED)
+    needs_rerun = is_shielded or (is_expected and not by_holder)
     if not (execution.compensations or needs_rerun or has_compensating_children(work, execution)):
         return False
     rollback = defer_end(work, execution, outcome, reason, category)
@@ -104,7 +109,8 @@ def roll_back_first(
     execution.rollback = replace(rollback, needs_rerun=needs_rerun, shielded_steps=running)
     cancel_children(work, execution, f"its parent is rolled back, and ends as {outcome}")
     is_lost = not by_holder and has_lost_lease(work, execution)
-    if by_holder or is_lost or execution.lease is None or not (execution.compensations or is_shielded):
+    reports_stop = execution.compensations or is_shielded or (is_expected and execution.expects_cleanup)
+    if by_holder or is_lost or execution.lease is None or not reports_stop:
         make_claimable(work, execution, is_lost=is_lost)
     return True
 
@@ -219,7 +225,7 @@ def finish_rollback(work: Work, execution: Execution) -> None:
         failure_reason=rollback.failure_reason,
         failure_category=rollback.failure_category,
     )
-    if execution.has_full_rollback and not execution.compensations:
+    if execution.has_full_rollback and not (execution.compensations or rollback.has_cleaned_up):
         execution.rollback = None  # None of its own steps were undone, so a replay may keep the journal.
 
 
@@ -248,6 +254,19 @@ def fail_without_retry(
         failure_reason=reason,
         failure_category=category,
     )
+
+
+def runs_cleanup(execution: Execution) -> bool:
+    """Return whether the execution's rollback runs the steps of the handler's clean-up blocks.
+
+    A process of 0.2.0 drops the edition when it cancels a run. But only a later worker can have asked for the
+    re-run of a first round without shielded steps.
+    """
+    rollback = execution.rollback
+    if rollback is None or rollback.outcome not in STOPPED or is_stopping(execution):
+        return False
+    was_announced = rollback.needs_rerun and not (execution.has_shielded or execution.restart_count)
+    return execution.edition >= EDITION or was_announced
 
 
 def rollback_info(execution: Execution) -> RollbackInfo | None:

@@ -160,6 +160,7 @@ def suspend_execution(work: Work, args: SuspendExecutionArgs) -> SuspendExecutio
     outcome = _suspend_unless_satisfied(work, execution, suspension, bound, handle)
     _remember_under_key(work, args, suspension, outcome)
     if isinstance(outcome, ExecutionSuspended):
+        execution.expect_cleanup(is_expected=args.expects_cleanup)
         store_release_result(execution, lease, attempt, args, outcome)
     return outcome
 

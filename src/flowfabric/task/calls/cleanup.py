@@ -1,0 +1,98 @@
+"""Running a handler's clean-up blocks in the rollback of a run that was cancelled or has expired.
+
+Once the re-run has reached the end of its journal:
+
+1. The blocks that the handler is already in run to their ends.
+2. The handler function is cancelled. As in any asyncio program, that reaches the branches that it awaits.
+3. The other blocked branches are cancelled, outermost first, so that none is cancelled twice.
+
+``journal.cleanup`` decides which calls are admitted meanwhile. They are recorded like any others, so a later
+lease of the rollback repeats none of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from flowfabric.reruns.awaits import Join, State
+
+if TYPE_CHECKING:
+    from flowfabric.reruns.branches import Branch
+    from flowfabric.task.journal.cleanup import RollbackCleanup
+    from flowfabric.task.runtime import Runtime
+
+PATIENCE_S: Final = 30.0
+"""How long a cancelled handler with clean-up steps may work between two calls."""
+GRACE_S: Final = 1.0
+"""The same limit for any other handler, which may hang at the point where it was originally cancelled."""
+POLL_S: Final = 0.002
+POLL_S_MAX: Final = 0.05
+
+
+async def clean_up(runtime: Runtime, handler: asyncio.Task[None]) -> None:
+    """Cancel the re-run of a handler, which runs in the given task, and wait for its clean-up blocks."""
+    journal, compensations = runtime.journal, runtime.journal.compensations
+    cleanup, replay = journal.cleanup, compensations.replay
+    assert cleanup is not None
+    assert replay is not None
+    compensations.pass_added, journal.repeats_failures = None, False
+    journal.root_log.gate.close()
+    if cleanup.begin():
+        await _until_at_rest(runtime, cleanup, [handler])
+    replay.is_stopped = True
+    # A sync handler's task only waits for its thread, whose current call has a task of its own.
+    is_sync = journal.handler is not None and not journal.handler.is_async
+    done_with: set[asyncio.Task[Any]] = {handler} if is_sync else set()
+    cancelled = [handler]
+    while True:
+        branches = cast("dict[asyncio.Task[Any], Branch]", runtime.run.own_branches())
+        depths = {
+            task: len(list(branches[task].lineage()))
+            for task in replay.tasks.keys() - done_with
+            if task in branches and not task.cancelling() and task not in cleanup.abandoned
+        }
+        outermost = min(depths.values(), default=0)
+        for task in filter(depths.__contains__, list(replay.tasks)):
+            if depths[task] == outermost:
+                task.cancel()
+                done_with.add(task)
+                cancelled.append(task)
+        await _until_at_rest(runtime, cleanup, cancelled)
+        if not depths:
+            break
+    for task in cleanup.abandoned:
+        replay.tasks.pop(task, None)
+    cleanup.end()
+    if not cleanup.abandoned:
+        journal.cleanup = None
+    compensations.cleanup_failures = [(name, error) for name, error in cleanup.errors if _is_uncaught(error)]
+
+
+async def _until_at_rest(runtime: Runtime, cleanup: RollbackCleanup, tasks: list[asyncio.Task[Any]]) -> None:
+    """Wait until no clean-up call is open, and the handler has ended, is blocked or has taken too long."""
+    run, since, pause_s, rests = runtime.run, time.monotonic(), POLL_S, 0
+    # A single look may fall between the end of a branch and the wake-up of its group.
+    while rests < 2:  # noqa: PLR2004
+        # A wait in a block suspends the run only while this task is idle too.
+        pause = Join()
+        run.loop.call_later(pause_s, pause.wake)
+        await pause
+        if cleanup.open_calls:
+            since, rests, pause_s = time.monotonic(), 0, min(2 * pause_s, POLL_S_MAX)
+            continue
+        has_steps = cleanup.has_calls or runtime.has_cleanup_steps
+        is_late = time.monotonic() - since > (PATIENCE_S if has_steps else GRACE_S)
+        is_busy = run.has_busy_steps() or any(
+            run.state_of(task) not in (State.IDLE, State.LOCK)
+            for task in run.own_branches()
+            if task in tasks or task.cancelling() or cleanup.is_begun_in_block(task)
+        )
+        rests, pause_s = 0 if is_busy and not is_late else rests + 1, POLL_S
+
+
+def _is_uncaught(error: Exception) -> bool:
+    """Return whether an error has ended its branch, which may be a member of a group that ignores it."""
+    traceback = error.__traceback__
+    return traceback is None or str(traceback.tb_frame.f_globals.get("__name__")).startswith("flowfabric.")

@@ -1,0 +1,163 @@
+"""The calls that clean-up blocks may make in the re-run of a run that was cancelled or has expired.
+
+That re-run starts no new call, except for a *clean-up call*: one that is made in a ``finally`` block, in the
+exit of a context manager or while a cancellation is handled, or in a branch that such code has started. For
+its duration, the branch is in the cancel scope of the compensations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from weakref import WeakSet
+
+from flowfabric.core.journal.roles import unescape
+from flowfabric.reruns.awaits import Join
+from flowfabric.reruns.branches import Branch, CancelScope, CoroutineWrapper, Member
+from flowfabric.reruns.interrupts import LeaseLostInterrupt
+from flowfabric.reruns.lifetimes.blocks import is_in_block, is_unwinding, own_frames
+from flowfabric.task.leases.lease import SWALLOWED_MAX
+
+if TYPE_CHECKING:
+    from types import CodeType
+
+    from flowfabric.core.journal.roles import JournalKey
+    from flowfabric.reruns.branches import BranchingRun
+    from flowfabric.task.journal.compensations import Compensations
+
+Site: TypeAlias = "tuple[tuple[CodeType, int], ...]"
+"""The lines from which a call is made."""
+
+_abandoned: Final[list[object]] = []
+"""The coroutines that swallow every exception. The garbage collector would resume them by closing them."""
+
+
+class Call(Protocol):
+    """The part of ``JournalCall`` that this module uses."""
+
+    branch: Branch
+    task: asyncio.Task[Any]
+    key: str
+    is_optional: bool
+    error: BaseException | None
+
+    def stop_looking(self) -> None:
+        """Let the gate deliver other events, because this call is about to block."""
+
+
+class RollbackCleanup:
+    """The clean-up calls of one re-run.
+
+    Attributes:
+        open_calls: the admitted calls that have not ended, each with its branch's scopes from before.
+        errors: the names and the errors of those that have failed.
+        has_calls: whether any call has been admitted.
+        abandoned: the asyncio tasks that are blocked for good, because they have swallowed every refusal.
+    """
+
+    has_calls = False
+
+    def __init__(self, compensations: Compensations, run: BranchingRun) -> None:
+        replay, undoing = compensations.replay, compensations.undoing
+        assert replay is not None
+        assert undoing is not None
+        self._replay, self._undoing, self._run = replay, undoing, run
+        self.open_calls: dict[Call, tuple[tuple[CancelScope, ...], int]] = {}
+        self.errors: list[tuple[str, Exception]] = []
+        self.abandoned: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._has_begun = False
+        self._waiting: list[Join] = []
+        self._begun_in_blocks: dict[Branch, Site] = {}
+        self._refused = Counter[str]()
+        """By a branch's path, the number of its other calls since the cancellation."""
+        self._refused_before: dict[tuple[str, Site], int] = {}
+        """That number at the first clean-up call from each site."""
+        run.on_branch = self._note_branch
+
+    def begin(self) -> bool:
+        """Admit clean-up calls from now on, and return whether any were blocked until now."""
+        self._has_begun = True
+        for waiting in self._waiting:
+            waiting.wake()
+        return bool(self._waiting)
+
+    def is_begun_in_block(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether clean-up code has started an asyncio task."""
+        return self._run.own_branches().get(task) in self._begun_in_blocks
+
+    def end(self) -> None:
+        """Stop following the handler's branches."""
+        self._run.on_branch = None
+
+    async def enter(self, call: Call) -> None:
+        """Admit a call that the handler has just made, if it is a clean-up call.
+
+        Raises:
+            LeaseLostInterrupt: the branch has swallowed too many cancellations.
+        """
+        branch = call.branch
+        if not self._has_begun or self._undoing in branch.cancel_scopes or self._admit(call):
+            return
+        if self._replay.is_stopped and not call.is_optional:
+            self._refused[branch.path] += 1
+            if self._refused[branch.path] > 2 * SWALLOWED_MAX:
+                await self._abandon(call)
+            if self._refused[branch.path] > SWALLOWED_MAX:
+                raise LeaseLostInterrupt("the handler keeps making calls although it is cancelled")
+
+    async def until_admitted(self, call: Call) -> None:
+        """Block a new clean-up call until ``begin``. Return at once for any other call."""
+        if self._undoing in call.branch.cancel_scopes or self._site_of(call.branch) is None:
+            return
+        if not self._has_begun:
+            call.stop_looking()
+            self._waiting.append(Join())
+            await self._waiting[-1]
+        self._admit(call)
+
+    def leave(self, call: Call, journal_key: JournalKey | None) -> None:
+        """Return the branch of an admitted call to its own scopes."""
+        if (before := self.open_calls.pop(call, None)) is not None:
+            call.branch.cancel_scopes, call.branch.outlasted = before
+            if isinstance(call.error, Exception):
+                self.errors.append((unescape(journal_key[0]) if journal_key else call.key, call.error))
+
+    async def _abandon(self, call: Call) -> None:
+        """End a branch's asyncio task without resuming its code. A thread stays blocked instead."""
+        self.abandoned.add(call.task)
+        wrapper: Any = call.task.get_coro()
+        while isinstance(wrapper, CoroutineWrapper) and isinstance(wrapper.wrapped, CoroutineWrapper):
+            wrapper = wrapper.wrapped
+        if call.branch.calling_thread is None and isinstance(wrapper, CoroutineWrapper):
+            _abandoned.append(wrapper.wrapped)
+            wrapper.wrapped = asyncio.sleep(0)
+            call.task.cancel()
+        await Join()
+
+    def _admit(self, call: Call) -> bool:
+        branch = call.branch
+        scopes, site = branch.cancel_scopes, self._site_of(branch)
+        has_lost = any(isinstance(scope, Member) and scope.has_lost for scope in scopes)
+        if site is None or has_lost or (branch.is_stopped and not self._replay.is_stopped):
+            return False
+        # A loop that swallows the cancellation enters its block again, although nothing new has happened.
+        refused = self._refused[branch.path]
+        if self._refused_before.setdefault((branch.path, site), refused) != refused:
+            return False
+        self.open_calls[call], self.has_calls = (scopes, branch.outlasted), True
+        branch.cancel_scopes, branch.outlasted = (*scopes, self._undoing), len(scopes)
+        return True
+
+    def _note_branch(self, branch: Branch) -> None:
+        parent = branch.begun_by
+        if parent is not None and not branch.is_in_step and (site := self._site_of(parent)) is not None:
+            self._begun_in_blocks[branch] = site
+
+    def _site_of(self, branch: Branch) -> Site | None:
+        """Return the site of the calling code, which runs in this branch, or None unless it is clean-up."""
+        frames, outer = list(own_frames(sys._getframe())), self._begun_in_blocks.get(branch)  # noqa: SLF001 - it is documented
+        if outer is None and not (is_in_block(frames) or is_unwinding(sys.exception())):
+            return None
+        return (*((frame.f_code, frame.f_lineno) for frame in frames), *(outer or ()))
