@@ -3,6 +3,7 @@
 import sys
 from functools import partial
 
+from tests.campaigns.reruns.cleanups import CleanupTrial
 from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.sagas import SagaTrial
@@ -22,6 +23,8 @@ if __name__ == "__main__":
     )
     parser.add_argument("--debug", action="store_true", help="also debug each run once it has ended")
     parser.add_argument("--sagas", action="store_true", help="give all steps undo=; roll back or complete")
+    parser.add_argument("--cleanups", action="store_true", help="cancel each run inside try with finally")
     options = parser.parse_args()
-    kind = DebuggedTrial if options.debug else SagaTrial if options.sagas else Trial
+    chosen = {DebuggedTrial: options.debug, SagaTrial: options.sagas, CleanupTrial: options.cleanups}
+    kind = next((one for one, is_chosen in chosen.items() if is_chosen), Trial)
     sys.exit(play_cases(options, partial(make_trial, kind, options.cache)))

@@ -4,6 +4,7 @@ import dataclasses
 
 import pytest
 
+from tests.campaigns.reruns.cleanups import CleanupTrial
 from tests.campaigns.reruns.debugged import DebuggedTrial
 from tests.campaigns.reruns.programs import generate
 from tests.campaigns.reruns.sagas import SagaTrial
@@ -48,6 +49,12 @@ async def test_debug_ends_as_the_run_did(number):
 async def test_a_rollback_undoes_every_step_with_undo_and_a_completion_the_cancelled_ones(number):
     program = generate(4, number)
     assert await SagaTrial(program).play() == [], str(program)
+
+
+@pytest.mark.parametrize("number", range(24))
+async def test_a_cancellation_runs_the_finally_block_once(number):
+    trial = CleanupTrial(generate(5, number))
+    assert await trial.play() == [], str(trial)
 
 
 TIMEOUT_AFTER_A_FAILED_GROUP = """
