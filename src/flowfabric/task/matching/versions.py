@@ -215,6 +215,8 @@ class JournalGuard:
             "the code has not changed, its path depends on a value that belongs in a step",
         )
         if holds_misfits:
+            if corrected and not (is_wait or role is Role.SUBMISSION):
+                self._journal.checks.require_inherited_compensations()  # A waiver would not help with that.
             self._hold_back(reason, f"{new} runs, even if {skipped} has done the same work", role)
         self.has_records = False
         warn(
