@@ -181,7 +181,7 @@ async def test_branches_keep_their_order_behind_an_added_sleep(first):
     seen = []
 
     def app(is_new):
-        ff = FlowFabric()
+        ff = FlowFabric(strict=False)
 
         @ff.handler(name="order")
         async def order(task: Task) -> None:
