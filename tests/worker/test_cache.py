@@ -150,6 +150,7 @@ async def test_a_step_that_was_lost_under_a_lease_that_went_on_runs_again(scene)
 
 @pytest.mark.parametrize("style", ["re-run"])
 async def test_a_copy_is_not_used_if_an_early_entry_differs(scene):
+    scene.chat.strict = False  # Otherwise the gap in the journal holds the run back.
     for word in "abc":
         await scene.say(word)
     scene.lose("reply", 0)
@@ -162,7 +163,7 @@ async def test_a_copy_is_not_used_if_an_early_entry_differs(scene):
 async def test_a_run_that_asks_to_stay_does_so_from_its_first_lease_unless_a_step_was_lost(steps, is_lost):
     scene, starts, did = Scene("resident"), [], []
 
-    @scene.ff.handler(resident=True)
+    @scene.ff.handler(resident=True, strict=not is_lost)
     async def busy(task: Task) -> None:
         starts.append(None)
         await task.note(phase="busy")
@@ -201,7 +202,7 @@ async def test_a_run_that_becomes_long_under_its_first_lease_is_re_run_once(simu
 async def test_a_step_that_was_lost_before_a_sleep_runs_again():
     scene, did = Scene("resident"), []
 
-    @scene.ff.handler
+    @scene.ff.handler(strict=False)
     async def napping(task: Task) -> None:
         await task.step("work", did.append, 0)
         await task.step("work", did.append, 1)
