@@ -186,10 +186,10 @@ async def test_results_that_reach_the_wrong_calls_hold_the_work_back(sim, did, c
     assert did == ["mail"]
 
 
-async def test_arguments_that_only_change_are_accepted(ff, sim):
+async def test_arguments_that_only_change_are_accepted_without_strictness(ff, sim):
     days = itertools.count()
 
-    @ff.handler
+    @ff.handler(strict=False)
     async def order(task: Task):
         today, grown = next(days), []
         for _ in range(4):
