@@ -26,7 +26,8 @@ def begun(ff, sim):
 
     @ff.handler
     async def sweep(task: Task, hours: float = 0) -> None:
-        await task.step("begin", runs.append, ((task.scheduled_at - START) / HOUR, (sim.now - START) / HOUR))
+        due = (task.scheduled_at - START) / HOUR
+        await task.step("begin", lambda: runs.append((due, (sim.now - START) / HOUR)))
         await task.sleep(hours * HOUR)
 
     return runs
