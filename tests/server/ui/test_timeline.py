@@ -547,7 +547,7 @@ async def test_a_decision_reads_the_same_however_it_was_given(
     assert (await visit(run)).rows == [f"Approval Ship it? {verb} by ada"]
 
 
-async def test_drift_marks_its_row_and_its_fold(start, sim, visit, tick):
+async def test_drift_marks_its_row_and_its_fold(ff, sim, visit, tick):
     async def job(task: Task):
         await task.step("steady", tick)
         await task.step("stamp", str, sim.now)
@@ -555,7 +555,7 @@ async def test_drift_marks_its_row_and_its_fold(start, sim, visit, tick):
             await task.step("send", str, sim.now)
         await task.sleep(60)
 
-    run = await start(job)
+    run = await ff.submit(ff.handler(strict=False)(job))
     await run.result()
     page = await visit(run)
     assert sorted(row.strip() for row in page.rows if "drift" in row) == [
